@@ -1,4 +1,4 @@
-"""The package's version. It has a module of its own, so that the lowest floors can import it."""
+"""The package's version. It has a module of its own, so that the lowest layers can import it."""
 
 __version__ = "0.29.0"
 

@@ -66,13 +66,13 @@ def keep_the_tails(patch):
 
 def swap_together(patch):
     """Every replica replaces its segments as soon as it can."""
-    patch.setattr(erase_scheduler, "has_turn", lambda *_: True)
+    patch.setattr(erase_scheduler, "has_slot", lambda *_: True)
 
 
 def swap_at_once(patch):
     """A new file replaces its segment before a late card has stored it."""
     real = Eraser._choose_swap
-    patch.setattr(Eraser, "_choose_swap", lambda self, given: real(self, given._replace(rest_ms=0)))
+    patch.setattr(Eraser, "_choose_swap", lambda self, given: real(self, given._replace(swap_delay_ms=0)))
     swap_together(patch)
     patch.setattr("simulation.run.CARD_DELAY", 0)  # so only a loss is noticed
 

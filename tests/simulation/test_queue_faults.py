@@ -95,8 +95,8 @@ def test_a_worker_that_starts_as_the_cluster_fails_goes_on_when_that_is_back(sec
     cluster.network.mend()
     cluster.run(seconds)
     cluster.form()
-    cluster.run_until(lambda: job.is_confirmed or worker.told, 20, "the job is done")
-    assert not worker.told
+    cluster.run_until(lambda: job.is_confirmed or worker.raised, 20, "the job is done")
+    assert not worker.raised
 
 
 @pytest.mark.slow
@@ -108,9 +108,9 @@ def test_a_worker_that_starts_cut_off_from_its_coordinator_is_told_and_can_try_a
     cluster.network.cut(worker.name, coordinator.name)
     cluster.run(1)
     worker.connection_lost(coordinator.name)  # as a socket says that cannot connect
-    cluster.run_until(lambda: worker.told, 30, "it is told")
-    assert isinstance(worker.told[0], ServersUnreachable)
-    assert worker.told[0].details["node"] == coordinator.name
+    cluster.run_until(lambda: worker.raised, 30, "it is told")
+    assert isinstance(worker.raised[0], ServersUnreachable)
+    assert worker.raised[0].details["node"] == coordinator.name
     cluster.network.mend()
     scenario.done(jobs)
 

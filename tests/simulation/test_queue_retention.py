@@ -281,7 +281,7 @@ def test_an_erasure_removes_a_copy_from_all_disks(before: str) -> None:
         assert erasing(scenario) == (down.name,)
         cluster.form()
     for _ in range(3 * (before == "restarts")):
-        cluster.pack_tools = PackTools(rest_ms=2000)  # so that the replicas of `__queues` wait for their turns
+        cluster.pack_tools = PackTools(swap_delay_ms=2000)  # so that the replicas of `__queues` wait for their turns
         cluster.run(0.15)
         for machine in cluster.up:
             machine.lose_power()

@@ -67,8 +67,8 @@ def test_a_skeleton_with_a_type_checking_import_keeps_the_contracts(skeleton: Pa
 
 FORBIDDEN = [
     ("protocol", "zbroker.core.log", "The folders are layered"),
-    ("core/log", "zbroker.core.replication", "Each floor is layered"),
-    ("core/groups", "zbroker.core.metadata", "Each floor is layered"),
+    ("core/log", "zbroker.core.replication", "Each folder is layered inside"),
+    ("core/groups", "zbroker.core.metadata", "Each folder is layered inside"),
     ("core/broker", "zbroker.node", "The folders are layered"),
     ("node", "zbroker.cli", "The folders are layered"),
     ("cli", "zbroker.testing", "The folders are layered"),

@@ -38,7 +38,7 @@ def test_short_troubles_get_no_line_and_do_not_add_up():
 
 
 def test_a_trouble_that_returns_in_the_rest_is_logged_after_it_with_its_whole_length():
-    trouble = Trouble(grace=5, rest=30)
+    trouble = Trouble(grace=5, pause=30)
     assert trouble.note(5, since=0)
     assert trouble.end(6) == 6
     assert [now for now in range(10, 100) if trouble.note(now)] == [35]

@@ -48,8 +48,8 @@ class Certificate:
         self._rsa_key_exchange = rsa_key_exchange
         self._seen = self._read()
         self._failures = 0
-        self._told = ""
-        self._told_at = datetime.min.replace(tzinfo=UTC)
+        self._warned = ""
+        self._warned_at = datetime.min.replace(tzinfo=UTC)
         self._load()
 
     def look(self) -> None:
@@ -74,10 +74,10 @@ class Certificate:
         """Tells a new `problem` to the node that runs this process, or else to the log. Repeats it now and then."""
         problem = self.problem(now)
         has_node = bool(os.environ.get(REPORTS_VARIABLE))
-        if problem == self._told and abs(now - self._told_at) < (NODE_REMINDER if has_node else LOG_REMINDER):
+        if problem == self._warned and abs(now - self._warned_at) < (NODE_REMINDER if has_node else LOG_REMINDER):
             return
-        self._told = problem
-        self._told_at = now
+        self._warned = problem
+        self._warned_at = now
         if has_node:
             with contextlib.suppress(OSError):
                 os.write(1, encode_certificate_report(problem))

@@ -13,7 +13,7 @@ USUAL_GAP_S = 60.0
 
 
 class LogLimiter:
-    """Admits one line in a period for each subject, and counts the rest.
+    """Admits one line in a period for each subject, and counts the pause.
 
     >>> limiter = LogLimiter(60)
     >>> limiter.admits("oven", 0), limiter.admits("oven", 59), limiter.admits("pump", 59), limiter.admits("oven", 60)
@@ -81,19 +81,19 @@ class Trouble:
     Args:
         grace: a trouble that is over sooner gets no line. It may be changed at any time.
         remind: the time between two lines of one trouble. By default, there are no reminders.
-        rest: the least time from the last line to the first line of the next trouble, for one that comes and goes.
+        pause: the least time from the last line to the first line of the next trouble, for one that comes and goes.
 
     Attributes:
         is_logged: whether the present trouble has had a line.
     """
 
-    __slots__ = ("_began_at", "_logged_at", "_remind", "_rest", "grace", "is_logged")
+    __slots__ = ("_began_at", "_logged_at", "_pause", "_remind", "grace", "is_logged")
 
-    def __init__(self, *, grace: float = 0, remind: float = inf, rest: float = 0) -> None:
+    def __init__(self, *, grace: float = 0, remind: float = inf, pause: float = 0) -> None:
         self.grace = grace
         self.is_logged = False
         self._remind = remind
-        self._rest = rest
+        self._pause = pause
         self._began_at = inf
         self._logged_at = -inf
 
@@ -102,7 +102,7 @@ class Trouble:
         """When the next line is due if the trouble goes on; infinite without a trouble."""
         if self.is_logged:
             return self._logged_at + self._remind
-        return max(self._began_at + self.grace, self._logged_at + self._rest)
+        return max(self._began_at + self.grace, self._logged_at + self._pause)
 
     def note(self, now: float, since: float = inf) -> bool:
         """Notes that the trouble goes on, or began at `since` or now. Returns whether to log it now."""

@@ -65,7 +65,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         self._namespace: Namespace = connection._namespace
         self._wake: Callable[[], None] = connection._wake
         self._pid = os.getpid()
-        self._turns: dict[str, _Consumer] = {}
+        self._consumer_order: dict[str, _Consumer] = {}
         """The consumers by their tags, with the one that was served last at the end."""
         self._sources: dict[str, Source] = {}
         self._held: dict[str, Job[bytes] | _Letter] = {}
@@ -191,12 +191,12 @@ class Channel(virtual.Channel):  # type: ignore[misc]
             self._source(queue)
         else:
             mailbox.consumers[consumer_tag] = self._wake
-        self._turns[consumer_tag] = _Consumer(queue, no_ack, callback, mailbox)
+        self._consumer_order[consumer_tag] = _Consumer(queue, no_ack, callback, mailbox)
         self._wake()
 
     def basic_cancel(self, consumer_tag: str) -> None:
         """Ends a consumer. Its worker stays, to renew the leases of tasks that still run."""
-        consumer = self._turns.pop(consumer_tag, None)
+        consumer = self._consumer_order.pop(consumer_tag, None)
         if consumer is None or self._pid != os.getpid():
             return
         mailbox = consumer.mailbox
@@ -231,14 +231,14 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     def deliver(self) -> bool:
         """Gives Celery one message, and returns whether there was one. The queues take turns."""
         has_room = self._room() > 0
-        for tag, consumer in list(self._turns.items()):
+        for tag, consumer in list(self._consumer_order.items()):
             if not (has_room or consumer.no_ack):
                 continue
             mailbox = consumer.mailbox
             take = self._sources[consumer.queue].take if mailbox is None else partial(_take_letter, mailbox)
             if (message := self._next_message(take, consumer.no_ack)) is not None:
-                if self._turns.pop(tag, None) is not None:
-                    self._turns[tag] = consumer
+                if self._consumer_order.pop(tag, None) is not None:
+                    self._consumer_order[tag] = consumer
                 consumer.callback(message)
                 if mailbox is not None:
                     self._repeater.hear(message)
@@ -247,13 +247,13 @@ class Channel(virtual.Channel):  # type: ignore[misc]
 
     def has_messages(self) -> bool:
         """Returns whether messages have arrived that Celery has not got yet."""
-        mailboxes = [each.mailbox for each in list(self._turns.values()) if each.mailbox is not None]
+        mailboxes = [each.mailbox for each in list(self._consumer_order.values()) if each.mailbox is not None]
         return any(map(len, self._sources.values())) or any(map(len, mailboxes))
 
     def ask(self) -> float:
         """Asks each work queue for as many jobs as Celery has room for; returns when to call again at the latest."""
         self._repeater.repeat()
-        sources = [self._sources[each.queue] for each in list(self._turns.values()) if each.mailbox is None]
+        sources = [self._sources[each.queue] for each in list(self._consumer_order.values()) if each.mailbox is None]
         if not sources:
             return inf
         room = self._room()
@@ -338,7 +338,7 @@ class Channel(virtual.Channel):  # type: ignore[misc]
     def close(self) -> None:
         """Gives the unsettled messages back, and leaves the queues. A forked child leaves that to its parent."""
         if not self.closed and self._pid == os.getpid():
-            for tag in list(self._turns):
+            for tag in list(self._consumer_order):
                 self.basic_cancel(tag)
             self.basic_recover()
             while self._sources:

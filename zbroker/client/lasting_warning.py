@@ -11,7 +11,7 @@ from zbroker.errors import DiskFull, UnknownTopic, ZBrokerError
 
 REMIND_S = 900.0
 """The time between two warnings of one trouble."""
-REST_S = 30.0
+PAUSE_S = 30.0
 """The least time between two warnings, if the trouble comes and goes."""
 
 
@@ -27,8 +27,8 @@ class LastingWarning:
     ) -> None:
         self._inform = inform
         self._warn = warn
-        self._notice = Trouble(rest=REST_S)
-        self._warning = Trouble(remind=remind_s, rest=REST_S)
+        self._notice = Trouble(pause=PAUSE_S)
+        self._warning = Trouble(remind=remind_s, pause=PAUSE_S)
 
     def note(self, sentence: str, now: float, since: float = inf, *, grace_s: float = 0.0) -> bool:
         """Notes that the trouble goes on, which began at `since` or now. Returns whether it has warned.

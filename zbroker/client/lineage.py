@@ -1,4 +1,9 @@
-"""What a restored topic continues. Pure."""
+"""Says which records of a restored topic are those of the topics that it was restored from, its *ancestors*. Pure.
+
+A restore creates a topic with a new id, and keeps the records' offsets. But the backup may lack the old topic's last
+records, and new records then take their offsets. So an offset that was saved for an ancestor means the same record only
+below the ancestor's *shared end*. Whoever keeps offsets, such as a consumer or a bridge, checks them with this.
+"""
 
 from __future__ import annotations
 

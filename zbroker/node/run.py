@@ -23,7 +23,7 @@ from zbroker.base.system.waiting import SHORTEST_WAIT_S
 from zbroker.base.units import Address
 from zbroker.core.broker.broker import Broker
 from zbroker.core.broker.interfaces import BrokerSettings, ReportEvent
-from zbroker.core.log.packs.packer import REST_MS, PackTools
+from zbroker.core.log.packs.packer import SWAP_DELAY_MS, PackTools
 from zbroker.errors import DataFolderError
 from zbroker.node import development, systemd
 from zbroker.node.config import Config
@@ -298,7 +298,7 @@ def _pack_tools(folder: DataFolder, report: ReportEvent, stack: contextlib.ExitS
     urgent = stack.enter_context(contextlib.closing(PackProcess(yields=False, on_failed=on_failed)))
     return PackTools(
         yielding.encode, urgent.encode, lambda: folder.raise_format(data_folder_info.PACKS_FORMAT),
-        rest_ms=int(os.environ.get("_ZBROKER_PACK_REST_MS", REST_MS)),  # private, for tests and benchmarks
+        swap_delay_ms=int(os.environ.get("_ZBROKER_PACK_REST_MS", SWAP_DELAY_MS)),  # private, for tests and benchmarks
     )  # fmt: skip
 
 

@@ -8,7 +8,7 @@ WAIT_RENEWAL_MS = 300_000
 WAIT_BELIEVED_MS = 3 * WAIT_RENEWAL_MS
 """A commit's `waits_until` is repeated so often, and believed for so long. Then its reader is taken for dead."""
 BY_HAND_NOTE = "stream app, started by hand"
-"""The note on the offsets of a stream app that is to keep running, and that no node would start again."""
+"""The metadata of the offsets of a stream app that is to keep running, and that no node would start again."""
 LOAD_PREFIX = "once:"
 """Of the group in which `produce --once` notes how much of a file is loaded. It reads nothing, and so has no lag."""
 

@@ -235,7 +235,7 @@ class _SlowCable:
         self._delay, self._loss = delay, loss
         self._random = random.Random(0)
         self._sockets = [_packets(end) for end in ends]
-        self._told, self._tell = socket.socketpair()
+        self._wake_reader, self._wake_writer = socket.socketpair()
         self._thread = threading.Thread(target=self._carry, daemon=True)
         self._thread.start()
 
@@ -246,8 +246,8 @@ class _SlowCable:
         count = itertools.count()
         while True:
             pause = max(0.0, waiting[0][0] - time.monotonic()) if waiting else None
-            ready, _ = wait_until_ready([left, right, self._told], [], pause)
-            if self._told in ready:
+            ready, _ = wait_until_ready([left, right, self._wake_reader], [], pause)
+            if self._wake_reader in ready:
                 return
             now = time.monotonic()
             for end in ready:
@@ -262,9 +262,9 @@ class _SlowCable:
 
     def stop(self) -> None:
         """What is on its way is lost."""
-        self._tell.send(b".")
+        self._wake_writer.send(b".")
         self._thread.join()
-        for end in (*self._sockets, self._told, self._tell):
+        for end in (*self._sockets, self._wake_reader, self._wake_writer):
             end.close()
 
 

@@ -113,17 +113,17 @@ def main() -> None:
     for name in ("servers", "topic", "group", "journal"):
         parser.add_argument(name)
     parser.add_argument("--option", action="append", default=[])
-    told = parser.parse_args()
-    options = dict(one.split("=", 1) for one in told.option)
+    args = parser.parse_args()
+    options = dict(one.split("=", 1) for one in args.option)
     typed: dict[str, Any] = {
         key: float(text) if text.replace(".", "", 1).isdigit() else text for key, text in options.items()
     }
     node_processes.watch_parent(lambda: os._exit(1))
     stopping = threading.Event()
-    with Path(told.journal).open("a", encoding="utf-8") as file:
+    with Path(args.journal).open("a", encoding="utf-8") as file:
         write = _JournalWriter(file)
         consumer = Consumer(
-            told.servers, told.topic, group=told.group, start="earliest",
+            args.servers, args.topic, group=args.group, start="earliest",
             on_assigned=lambda places: write("assigned", *(number for _, number in places)),
             on_revoked=lambda places: write("revoked", *(number for _, number in places)),
             on_lost=lambda places: write("lost", *(number for _, number in places)),

@@ -185,15 +185,15 @@ class NodeProcess:
         self._process: subprocess.Popen[bytes] | None = None
         self._log_begins = 0
         self._admin: Admin | None = None
-        told = dict(cluster or {"name": "test", "nodes": {name: self.servers}})
-        self.key = str(told.get("key", os.environ.get("ZBROKER_TEST_KEY", "") if key is None else key))
-        if told.keys().isdisjoint(("key", "open")):
-            told |= {"key": os.path.abspath(self.key)} if self.key else {"open": True}
+        section = dict(cluster or {"name": "test", "nodes": {name: self.servers}})
+        self.key = str(section.get("key", os.environ.get("ZBROKER_TEST_KEY", "") if key is None else key))
+        if section.keys().isdisjoint(("key", "open")):
+            section |= {"key": os.path.abspath(self.key)} if self.key else {"open": True}
         if topics:
-            told["topics"] = dict(topics)
+            section["topics"] = dict(topics)
         if mqtt_routes:
-            told["mqtt_routes"] = dict(mqtt_routes)
-        config: dict[str, Any] = {"node": name, "data": str(self.data), "cluster": told}
+            section["mqtt_routes"] = dict(mqtt_routes)
+        config: dict[str, Any] = {"node": name, "data": str(self.data), "cluster": section}
         if self.http_port:
             config["http"] = f"127.0.0.1:{self.http_port}"
         if limits:

@@ -7,7 +7,7 @@ from zbroker import BufferFull, DeliveryTimeout
 from zbroker.client.logger import log
 from zbroker.client.producer import sender
 from zbroker.client.producer.accumulator import KEPT_OVERHEAD
-from zbroker.client.producer.untold_failures import Wait
+from zbroker.client.producer.unnoticed_failures import Wait
 from zbroker.core.log.producer_state import ProducerStates
 from zbroker.core.log.settings import LogSettings
 from zbroker.errors import DiskFull
@@ -57,7 +57,7 @@ def test_after_any_outage_each_record_is_stored_once_and_in_order_or_its_callbac
     assert set(stored) >= {*unwatched, *(value for value, error in told.items() if error is None)}
     assert not [value for value in stored if told.get(value) and not told[value].outcome_unknown]
     assert harness.accumulator.free_bytes == harness.accumulator.buffer_bytes
-    harness.accumulator.untold.check()
+    harness.accumulator.unnoticed.check()
 
 
 @pytest.mark.parametrize("fate", [lambda _: "lost", only_produce("lost")], ids=["no metadata", "no answer"])

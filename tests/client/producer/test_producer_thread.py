@@ -110,7 +110,7 @@ def test_a_line_of_the_client_waits_for_no_handler(broker: FakeBroker) -> None:
         try:
             with handler.lock:  # type: ignore[union-attr]  # as whoever logs has it
                 producer.send("sails", b"is a line in the log")
-                wait_for(lambda: producer._accumulator.untold._tallies)
+                wait_for(lambda: producer._accumulator.unnoticed._tallies)
                 assert producer.send("sales", b"of the application").result(20).offset == 0
                 assert lines == []
             assert log.flush(20)

@@ -139,7 +139,7 @@ def test_the_command_watch_ends_with_its_reader_though_nothing_changes(shared_no
 
 @pytest.mark.processes
 def test_a_thread_that_gets_no_turn_gives_up_and_writes_nothing(table):
-    with table._turn(), ThreadPoolExecutor() as pool:  # as a call that the cluster does not answer
+    with table._locked(), ThreadPoolExecutor() as pool:  # as a call that the cluster does not answer
         table._timeout = 0.05
         error = pool.submit(table.put, "k", "late").exception(PATIENCE)
         table._timeout = PATIENCE

@@ -11,17 +11,17 @@ from zbroker.core.log.packs.view import PackedFiles
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch
 
-REST_MS = 2000
+SWAP_DELAY_MS = 2000
 
 
 class Disks(Meters):
     """Sixty readings, of which each fourth is Ann's."""
 
-    def __init__(self, *, rest_ms=0, **settings):
+    def __init__(self, *, swap_delay_ms=0, **settings):
         super().__init__(**{"segment_size": "4KiB", **settings})
         self.folder = partition_folder(self.topic_id, 0)
-        if rest_ms:
-            self.cluster.pack_tools = PackTools(rest_ms=rest_ms)
+        if swap_delay_ms:
+            self.cluster.pack_tools = PackTools(swap_delay_ms=swap_delay_ms)
             self.restart(*self.cluster.machines.values())
         self.rows = [(b"bob" if time % 4 else b"ann", time) for time in range(1, 61)]
         for row in self.rows:
@@ -74,7 +74,7 @@ def test_a_packed_segment_is_never_plain_meanwhile_and_gets_no_larger():
 
 
 def test_a_resting_packed_file_does_not_bring_the_records_back():
-    disks = Disks(nodes=1, rest_ms=5000)
+    disks = Disks(nodes=1, swap_delay_ms=5000)
     disk = disks.leader.disk
     disks.cluster.run_until(lambda: disk.size(f"{disks.folder}/{0:020d}.pack.tmp") > 0, 3)
     disks.erase(keys=[b"ann"])
@@ -106,7 +106,7 @@ def test_a_crash_at_any_step_loses_nothing_and_brings_nothing_back(first, power)
 
 
 def test_a_finished_log_does_not_search_again_unless_its_file_is_damaged():
-    disks = Disks(nodes=1, rest_ms=REST_MS)
+    disks = Disks(nodes=1, swap_delay_ms=SWAP_DELAY_MS)
     disks.erase(keys=[b"ann"])
     disks.finishes()
     machine = disks.leader
@@ -122,7 +122,7 @@ def test_a_finished_log_does_not_search_again_unless_its_file_is_damaged():
 
 @pytest.mark.slow
 def test_replicas_that_wait_for_their_turns_are_listed_and_are_no_finding(impatient):
-    disks = Disks(rest_ms=REST_MS)
+    disks = Disks(swap_delay_ms=SWAP_DELAY_MS)
     assert disks.erase(keys=[b"ann"]).topic.erasing == ("n1", "n2", "n3")
     seen = set()
     while nodes := disks.erasing():
@@ -167,7 +167,7 @@ def test_damage_holds_up_only_its_own_segment_and_is_named(impatient):
 
 
 def test_an_erased_record_replaces_no_other_when_the_topic_is_compacted_later():
-    disks = Disks(nodes=1, rest_ms=REST_MS)
+    disks = Disks(nodes=1, swap_delay_ms=SWAP_DELAY_MS)
     disks.erase(keys=[b"ann"], since=50)
     disks.answer(messages.AlterTopic(name="t", settings={"cleanup": "compact"}))
     disks.finishes()

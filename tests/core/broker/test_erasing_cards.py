@@ -3,7 +3,7 @@
 from itertools import pairwise
 
 import pytest
-from core.broker.test_erased_bytes import REST_MS, Disks
+from core.broker.test_erased_bytes import SWAP_DELAY_MS, Disks
 from core.broker.test_erasures import erased_batches_keep_their_identity  # noqa: F401
 
 from zbroker.core.log.reader import LogReader
@@ -27,7 +27,7 @@ def batch_that_keeps_its_size():
 
 @pytest.mark.parametrize("keeps_size", [False, True])
 def test_a_segment_whose_swap_a_card_has_lost_is_searched_by_its_true_times(keeps_size):
-    disks = Disks(nodes=1, rest_ms=REST_MS, segment_size="1MiB")
+    disks = Disks(nodes=1, swap_delay_ms=SWAP_DELAY_MS, segment_size="1MiB")
     if keeps_size:
         batch, kept = batch_that_keeps_its_size()
         disks.answer(messages.Produce(topic="t", topic_id=disks.topic_id, timeout=2000), batch)
@@ -58,7 +58,7 @@ def test_a_segment_whose_swap_a_card_has_lost_is_searched_by_its_true_times(keep
 
 
 def test_reads_stay_filtered_until_a_card_has_stored_the_last_swap():
-    disks = Disks(nodes=1, rest_ms=REST_MS)
+    disks = Disks(nodes=1, swap_delay_ms=SWAP_DELAY_MS)
     times = {}
 
     def note(kind, path):
@@ -67,7 +67,7 @@ def test_reads_stay_filtered_until_a_card_has_stored_the_last_swap():
     disks.leader.disk.hook = note
     disks.erase(keys=[b"ann"])
     disks.finishes()
-    assert times["write", "erased.tmp"] - times["rename", ".erased.tmp"] >= REST_MS / 1000
+    assert times["write", "erased.tmp"] - times["rename", ".erased.tmp"] >= SWAP_DELAY_MS / 1000
 
 
 def swaps_of(disks):
@@ -86,12 +86,12 @@ def swaps_of(disks):
 def assert_in_turn(swaps):
     assert {name for _, name in swaps} == {"n1", "n2", "n3"}
     gaps = [later - at for (at, one), (later, other) in pairwise(swaps) if one != other]
-    assert min(gaps) >= REST_MS / 2000, swaps  # a turn's end is noticed up to a second late
+    assert min(gaps) >= SWAP_DELAY_MS / 2000, swaps  # a slot's end is noticed up to a second late
 
 
 @pytest.mark.slow
 def test_replicas_of_a_compacted_topic_take_turns_although_the_roll_makes_a_compaction_due():
-    disks = Disks(rest_ms=REST_MS, cleanup="compact", segment_size="1MiB")
+    disks = Disks(swap_delay_ms=SWAP_DELAY_MS, cleanup="compact", segment_size="1MiB")
     swaps = swaps_of(disks)
     disks.erase(keys=[b"ann"])
     disks.finishes()
@@ -102,7 +102,7 @@ def test_replicas_of_a_compacted_topic_take_turns_although_the_roll_makes_a_comp
 @pytest.mark.slow
 @pytest.mark.parametrize("cleanup", ["delete", "compact"])
 def test_a_swap_that_misses_its_turn_waits_for_the_next(monkeypatch, cleanup):
-    disks = Disks(rest_ms=REST_MS, cleanup=cleanup, segment_size="1MiB")
+    disks = Disks(swap_delay_ms=SWAP_DELAY_MS, cleanup=cleanup, segment_size="1MiB")
     swaps, stalled, block_range = swaps_of(disks), set(), LogReader.block_range
 
     def end_with_the_others(reader, first, behind):

@@ -154,12 +154,12 @@ class Twins:
         self.plain.written_offset = self.compact.written_offset = offset
 
     def truncate(self):
-        offset = max(self.plain.rollback_floor, len(self.log) - self.random.choice([1, 5, 40]))
+        offset = max(self.plain.rollback_limit, len(self.log) - self.random.choice([1, 5, 40]))
         self.same(lambda table: table.rollback(offset, self.time_below(offset)))
         del self.log[offset:]
 
     def take_snapshot(self):
-        offset = max(self.plain.rollback_floor, self.plain.written_offset - self.random.choice([0, 0, 10]))
+        offset = max(self.plain.rollback_limit, self.plain.written_offset - self.random.choice([0, 0, 10]))
         self.unsaved.append([table.snapshot(offset, self.time_below(offset)) for table in (self.plain, self.compact)])
 
     def save_snapshots(self):
@@ -186,7 +186,7 @@ class Twins:
         }  # fmt: skip
         for step in self.random.choices(list(weights), list(weights.values()), k=steps):
             step()
-            self.same(lambda table: (len(table), table.rollback_floor, table.changes, table.transactions))
+            self.same(lambda table: (len(table), table.rollback_limit, table.changes, table.transactions))
         self.save_snapshots()
 
 

@@ -131,7 +131,7 @@ def test_a_rollback_as_far_back_as_is_promised_leads_to_what_the_headers_lead_to
         following[pid] += 1
         if at == saved:
             past.table.snapshot(at + 1, time)
-    end = max(past.table.rollback_floor, len(headers) - cut)
+    end = max(past.table.rollback_limit, len(headers) - cut)
     assert end <= len(headers)
     for header in headers[:end]:
         again.written_offset = header.base_offset
@@ -177,10 +177,10 @@ def test_a_producer_that_a_snapshot_let_go_cannot_be_taken_back() -> None:
     past = Past(expiry=100)
     past.append(0, time=0)
     past.append(-1, pid=-1, epoch=-1, time=500)
-    assert past.table.rollback_floor == 0
+    assert past.table.rollback_limit == 0
     past.table.written_offset = 2
     past.table.snapshot(2, 500)
-    assert past.table.rollback_floor == 2
+    assert past.table.rollback_limit == 2
 
 
 def test_whom_a_snapshot_let_go_is_out_of_reach_however_much_is_forgotten_afterwards() -> None:
@@ -191,12 +191,12 @@ def test_whom_a_snapshot_let_go_is_out_of_reach_however_much_is_forgotten_afterw
         past.append(sequence, time=500)
     past.table.written_offset = past.offset
     past.table.snapshot(past.offset, 500)
-    let_go = past.table.rollback_floor
+    let_go = past.table.rollback_limit
     assert let_go == past.offset
     for sequence in range(20, 20 + ProducerStates.ROLLBACK_MAX):
         past.append(sequence, time=500)
         past.table.written_offset = past.offset
-        assert past.table.rollback_floor >= let_go
+        assert past.table.rollback_limit >= let_go
 
 
 def test_a_damaged_snapshot_is_none() -> None:

@@ -35,7 +35,7 @@ WITHOUT_A_NODE = {
 
 @pytest.mark.parametrize("name", WITHOUT_A_NODE)
 def test_a_request_that_waits_for_no_node_still_takes_turns(node, monkeypatch, name):
-    monkeypatch.setattr(pacing, "TURN", -1)
+    monkeypatch.setattr(pacing, "TIME_SLICE", -1)
     api = next(api for api in APIS.values() if api.name == name)
     data = wire.encode(f"{name}Request", api.max_version, WITHOUT_A_NODE[name])
 

@@ -242,7 +242,7 @@ def test_copies_in_use_exceed_only_a_bound_that_is_not_strict(node, table, pytho
         memory = TableMemory(5 << 20, is_strict=True)
         busy, other = (CachedTable(client, table, memory) for _ in range(2))
         await busy.get(b"e")
-        async with busy.turn():
+        async with busy.locked():
             with pytest.raises(Overloaded):
                 await other.get(b"e")
         assert await other.get(b"e")

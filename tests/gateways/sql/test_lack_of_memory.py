@@ -26,7 +26,7 @@ def answer(*attempts):
         return Answer()
 
     def send(rows):
-        sent[:] = [*sent, rows] if rows else []  # see `channel.Rows`
+        sent[:] = [*sent, rows] if rows else []  # see `channel.RowData`
 
     Answers.answer(mock.Mock(_attempt=attempt), Question("run", "select 1"), mock.Mock(), send)
     return sent

@@ -22,7 +22,7 @@ Listed = dict[TopicPartition, messages.ListOffsetsReply | ZBrokerError]
 
 
 def list_ends(client: Admin, topics: Sequence[messages.Topic]) -> Listed:
-    """Returns what `take_ends` rests on, which also says where each log starts."""
+    """Returns what `take_ends` depends on, which also says where each log starts."""
     partitions = [NamedPartition.of(topic, part.partition) for topic in topics for part in topic.partitions]
     return cast("Listed", run_operation(client, lambda: list_offsets(partitions))) if topics else {}
 

@@ -83,13 +83,13 @@ async def _complete_survey(remove: str | None) -> Survey:
 
 
 async def _survey(remove: str | None, delay: float = 0) -> Survey:
-    basis = await ask(messages.ValidateMoves(remove=remove), messages.ValidateMovesReply, delay=delay)
-    metadata = await _metadata_from(basis.metadata_offset)
+    reply = await ask(messages.ValidateMoves(remove=remove), messages.ValidateMovesReply, delay=delay)
+    metadata = await _metadata_from(reply.metadata_offset)
     status = messages.Status(include_sizes=True, include_logs=True)
     requests = [optional_request(replace(status), node) for node in metadata.nodes if node.alive]
     outcomes = await send_all(replace(request, timeout=STATUS_TIMEOUT_S) for request in requests)
     statuses = {each.node: each for each in outcomes if isinstance(each, messages.StatusReply)}
-    return Survey(metadata, statuses, basis.voters, basis.mqtt)
+    return Survey(metadata, statuses, reply.voters, reply.mqtt)
 
 
 async def _metadata_from(offset: int) -> messages.MetadataReply:

@@ -27,7 +27,7 @@ class CallOrder:
         self._lines: dict[_Key, _Line] = {}
 
     def has_calls(self, topic: str) -> bool:
-        """Returns whether a call has its turn or waits for it. If not, a call that never waits needs no turn."""
+        """Returns whether a call is in the topic's line. If not, a call that never waits need not join the line."""
         return bool(self._lines) and (asyncio.get_running_loop(), str(topic)) in self._lines
 
     def busy_topics(self) -> list[str]:
@@ -35,13 +35,13 @@ class CallOrder:
         return [topic for loop, topic in list(self._lines) if loop is asyncio.get_running_loop()]
 
     async def wait(self, topics: list[str]) -> None:
-        """Waits until the calls for these topics that have begun so far have had their turns."""
+        """Waits until the calls for these topics that have begun so far have finished."""
         for topic in topics:
-            async with self.turn(topic):
+            async with self.in_order(topic):
                 pass
 
     @asynccontextmanager
-    async def turn(self, topic: str) -> AsyncIterator[None]:
+    async def in_order(self, topic: str) -> AsyncIterator[None]:
         """Waits until the topic's earlier calls have left their blocks. Later calls wait until this block is left."""
         loop = asyncio.get_running_loop()
         key = loop, str(topic)  # `send` has not checked the topic yet

@@ -28,7 +28,7 @@ because a context's threads make its connections, and stay in the namespace in w
 _inherited: list[zmq.Context[zmq.Socket[bytes]]] = []
 """Kept, because pyzmq destroys a context that is garbage collected."""
 _lock = threading.RLock()  # a signal's handler may come between
-_turns = itertools.count()
+_counter = itertools.count()
 
 
 def shared_context() -> zmq.Context[zmq.Socket[bytes]]:
@@ -45,7 +45,7 @@ def next_affinity() -> int:
 
     libzmq would choose for each socket, and so give all DEALERs to half of the threads, and all SUBs to the rest.
     """
-    return 1 << (next(_turns) % IO_THREADS)
+    return 1 << (next(_counter) % IO_THREADS)
 
 
 def _start_context() -> zmq.Context[zmq.Socket[bytes]]:

@@ -412,8 +412,8 @@ class MetadataCache:
         if self._rotate and responsive:
             self._rotate = False
             self._rotation += 1
-            turn = self._rotation % len(responsive)
-            responsive = responsive[turn:] + responsive[:turn]
+            first = self._rotation % len(responsive)
+            responsive = responsive[first:] + responsive[:first]
         elif self._answerer is not None:
             responsive.sort(key=lambda address: address != self._answerer)
         if self._announced_version > self.version:

@@ -312,10 +312,10 @@ def is_idempotent(message: messages.Message) -> bool:
     return isinstance(message, IDEMPOTENT)
 
 
-UNANSWERED_NOTE = "an earlier attempt was not answered, and may have been carried out"
+UNANSWERED_REASON = "an earlier attempt was not answered, and may have been carried out"
 
 
-def with_unknown_outcome(error: ZBrokerError, reason: str = UNANSWERED_NOTE) -> ZBrokerError:
+def with_unknown_outcome(error: ZBrokerError, reason: str = UNANSWERED_REASON) -> ZBrokerError:
     """The same error with `outcome_unknown`, and the reason in its sentence."""
     if error.outcome_unknown:
         return error

@@ -36,7 +36,7 @@ from zbroker.client.producer.batch_appender import (
 from zbroker.client.producer.delivery import EXPIRY_GRACE, Appender, Delivery, OnDelivery, ProducerBatch, blocked_by
 from zbroker.client.producer.lone_records import LoneRecords
 from zbroker.client.producer.partitioner import crc32
-from zbroker.client.producer.untold_failures import UntoldFailures
+from zbroker.client.producer.unnoticed_failures import UnnoticedFailures
 from zbroker.client.records import Headers
 from zbroker.errors import (
     BufferFull,
@@ -138,7 +138,7 @@ class Accumulator:
         """Why records are not acknowledged, for an error's sentence; empty if nothing is known to be wrong."""
         self.on_unreported: Callable[[str, int, ZBrokerError], None] = lambda *_: None
         """Called with the topic, the number and the error of failed records if nobody has asked for their outcome."""
-        self.untold = UntoldFailures()
+        self.unnoticed = UnnoticedFailures()
         self.keeps_unwatched = keeps_unwatched
         """Whether a batch outlasts its deadline if the program would not be told of its failure; see `expiry`."""
         self.is_loading = False

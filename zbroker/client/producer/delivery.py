@@ -13,7 +13,7 @@ finished    nobody: all threads may read it              `done`; `error` or `bas
 =========== ============================================ ========================================================
 
 Records never fail silently. If a record has no `on_delivery` and nobody has asked its `Delivery`, `flush` or `close`
-raises the error (`untold_failures`). If the batch is garbage collected before that, the error also goes to the log
+raises the error (`unnoticed_failures`). If the batch is garbage collected before that, the error also goes to the log
 (`BatchOwner.on_unreported`).
 
 Sealing does not wait for a running append. It sets `sealed` and then copies the values. An appender that adds a record
@@ -34,7 +34,7 @@ import msgspec
 
 from zbroker.client.base_client import NotPicklable, unreported
 from zbroker.client.latch import Latch, check_timeout, wait_timed_out
-from zbroker.client.producer.untold_failures import Failure, UntoldFailures, Wait
+from zbroker.client.producer.unnoticed_failures import Failure, UnnoticedFailures, Wait
 from zbroker.client.records import Headers, RecordMetadata
 from zbroker.errors import WaitTimedOut, ZBrokerError, clone_error
 from zbroker.protocol.batch import NO_PRODUCER, decode_records, finish_batch, read_header
@@ -68,7 +68,7 @@ class BatchOwner(Protocol):
     delivery_timeout: float
     keeps_unwatched: bool
     running_callback: OnDelivery | None
-    untold: UntoldFailures
+    unnoticed: UnnoticedFailures
     on_unreported: Callable[[str, int, ZBrokerError], None]
     """Called with the topic, the number and the error of failed records if nobody has asked for their outcome."""
 
@@ -106,12 +106,12 @@ class UnreportedFailure:
     def __init__(self, owner: BatchOwner, failure: Failure) -> None:
         self.owner = owner
         self.failure = failure
-        owner.untold.update(failure)
+        owner.unnoticed.update(failure)
         unreported.add(self)
 
     def report(self) -> None:
         """Reports the records whose outcome nobody has asked for."""
-        if count := self.owner.untold.abandon(self.failure):
+        if count := self.owner.unnoticed.abandon(self.failure):
             self.owner.on_unreported(self.failure.topic, count, self.failure.error)
 
     __del__ = report
@@ -214,20 +214,20 @@ class ProducerBatch:
     def fail(self, error: ZBrokerError) -> None:
         """Notes why its records are not delivered. `Accumulator.finish` must follow."""
         self.error = error
-        untold = set(range(self.count)).difference(self.callbacks)
-        self.unreported = UnreportedFailure(self.owner, Failure(self.topic, error, untold, self.waits))
+        unnoticed = set(range(self.count)).difference(self.callbacks)
+        self.unreported = UnreportedFailure(self.owner, Failure(self.topic, error, unnoticed, self.waits))
 
     def mark_reported(self, indexes: Iterable[int]) -> None:
         """Notes that the application has the outcome of some records."""
         if self.unreported is not None:
             self.unreported.failure.indexes.difference_update(indexes)
-            self.owner.untold.update(self.unreported.failure)
+            self.owner.unnoticed.update(self.unreported.failure)
 
     def mark_unreported(self, index: int) -> None:
         """Notes that a record's `on_delivery` could not be run."""
         if self.unreported is not None:
             self.unreported.failure.indexes.add(index)
-            self.owner.untold.update(self.unreported.failure)
+            self.owner.unnoticed.update(self.unreported.failure)
 
     def is_watched(self) -> bool:
         """Returns whether each record has an `on_delivery`, or a call that waits for it now."""

@@ -141,7 +141,7 @@ class Producer(BaseClient):
 
     _is_gapless = False
     _is_loading = False
-    _raises_untold = True
+    _raises_unnoticed = True
     _warns_of_restores = True
     _late_attempts: LateAttempts | None = None
     _outbox: Outbox | None = None
@@ -237,8 +237,8 @@ class Producer(BaseClient):
         settings = self._settings
         random_float = random.Random().random
         self._accumulator = accumulator = self._new_accumulator(first_partition=int(random_float() * 4096))
-        if not self._raises_untold:
-            accumulator.untold.ignore()
+        if not self._raises_unnoticed:
+            accumulator.unnoticed.ignore()
         accumulator.is_loading = self._is_loading and outbox is None
         self._topics = accumulator.unlocked_topics
         self._appenders: dict[str, Appender] = accumulator.keyless_appenders
@@ -479,7 +479,7 @@ class Producer(BaseClient):
         check_timeout(timeout)
         self._check_open()
         self._flush(timeout)
-        self._check_untold()
+        self._check_unnoticed()
 
     def _flush(self, timeout: float | None) -> None:
         began = monotonic()
@@ -494,10 +494,10 @@ class Producer(BaseClient):
         """Returns until when a `flush` waits for a commit, which has no deadline of its own."""
         return began + (max(WAIT_TIMEOUT, self._delivery_timeout) if timeout is None else timeout)
 
-    def _check_untold(self) -> None:
+    def _check_unnoticed(self) -> None:
         """Raises a failure that nobody has asked for."""
-        self._accumulator.untold.check()
-        if self._transactions is not None and self._raises_untold:
+        self._accumulator.unnoticed.check()
+        if self._transactions is not None and self._raises_unnoticed:
             self._transactions.check_unheard()
 
     def drain(self, timeout: float | None = None) -> None:
@@ -558,18 +558,18 @@ class Producer(BaseClient):
 
     def _check_closed(self) -> None:
         """Raises what a closed producer has lost without telling, also if a callback keeps its thread from ending."""
-        self._check_untold()
+        self._check_unnoticed()
         accumulator = self._accumulator
         is_unwatched = any(not batch.sealed or not batch.is_watched() for batch in list(accumulator.incomplete))
-        if is_unwatched and not accumulator.untold.is_ignored:
+        if is_unwatched and not accumulator.unnoticed.is_ignored:
             raise ClientClosed("the producer was closed while its thread was busy, so records may not be delivered")
 
     def _on_block_left(self, error: BaseException | None) -> float | None:
         """Returns the timeout for `close` at the end of `with`. Another exception is not replaced by a failure."""
         is_success = error is None or (isinstance(error, SystemExit) and not error.code)
         if not is_success:
-            self._raises_untold = False
-            self._accumulator.untold.ignore()
+            self._raises_unnoticed = False
+            self._accumulator.unnoticed.ignore()
         return None if error is None else EXIT_TIMEOUT
 
     def _begin_close(self, timeout: float | None) -> float | None:
@@ -629,7 +629,7 @@ class Producer(BaseClient):
 class TrackedProducer(Producer):
     """A producer whose owner accounts for each record by itself, so `flush` and `close` raise no failure. Internal."""
 
-    _raises_untold = False
+    _raises_unnoticed = False
 
 
 class LoadingProducer(TrackedProducer):

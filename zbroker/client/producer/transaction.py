@@ -80,7 +80,7 @@ class Transactions:
         if self.is_inherited():
             raise ClientClosed(FORKED_TRANSACTIONS)
 
-    def has_turn(self, state: TransactionState) -> bool:
+    def is_first(self, state: TransactionState) -> bool:
         """Returns whether a block may begin. The previous block must be left first, which notifies its consumers."""
         return self.manager.is_open(state) and not any(one.error or one.done for one in self.callers.copy().values())
 
@@ -278,7 +278,7 @@ class BaseTransaction:
             self._caller = caller
             shared.callers[caller] = state
             shared.manager.begin(state)
-            if not await shared.wait(lambda: state.done or shared.has_turn(state), self._timeout):
+            if not await shared.wait(lambda: state.done or shared.is_first(state), self._timeout):
                 raise shared.timed_out("could not begin", self._timeout, unknown=False)
             if state.error is not None:
                 raise _error_of(state, shared.manager) if shared.manager.fenced else clone_error(state.error)

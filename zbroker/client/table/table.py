@@ -79,7 +79,7 @@ class KeyValueTable(BaseAdmin):
         self._reader = self._new_reader(b"")
         self._writer = TableWriter(self._reader, time.time)
         self._lock = threading.Lock()
-        self._next_turn = threading.Lock()
+        self._next_in_line = threading.Lock()
         """Held by the thread that waits for `_lock`. Otherwise a loop of calls could keep a renewal from its turn."""
         return connection
 
@@ -90,7 +90,7 @@ class KeyValueTable(BaseAdmin):
     def get(self, key: bytes | str) -> Record | None:
         """Returns the key's record, or None if the key has no value. The record's `offset` is the revision."""
         wanted = _as_bytes(key, "key")
-        with self._turn():
+        with self._locked():
             self._read(self._reader.catch_up)
             self._reader.revisions.on_read(wanted)
             return self._reader.copy.records.get(wanted)
@@ -98,7 +98,7 @@ class KeyValueTable(BaseAdmin):
     def records(self, prefix: bytes | str = b"") -> list[Record]:
         """Returns a consistent snapshot of the records whose keys begin with `prefix`, sorted by key."""
         wanted = _as_bytes(prefix, "prefix")
-        with self._turn():
+        with self._locked():
             self._read(self._reader.catch_up)
             records = self._reader.copy.records
             keys = sorted(key for key in records if key.startswith(wanted))
@@ -211,18 +211,18 @@ class KeyValueTable(BaseAdmin):
 
     def _write(self, key: bytes | str, value: bytes | None, expected: int | None) -> int:
         encoded = _as_bytes(key, "key")
-        with self._turn():
+        with self._locked():
             return self._run(self._writer.write(encoded, value, expected))
 
     @contextlib.contextmanager
-    def _turn(self) -> Iterator[None]:
+    def _locked(self) -> Iterator[None]:
         """Waits for the calls of other threads, as long as the leader answers those."""
         self._check_open()  # a closed table's lock may be held for ever in a forked child
-        self._wait_for(self._next_turn)
+        self._wait_for(self._next_in_line)
         try:
             self._wait_for(self._lock)
         finally:
-            self._next_turn.release()
+            self._next_in_line.release()
         try:
             yield
         finally:
@@ -237,7 +237,7 @@ class KeyValueTable(BaseAdmin):
                 raise RequestTimedOut("the cluster does not answer the calls of other threads", outcome_unknown=False)
 
     def _run_in_turn(self, operation: Callable[[], Operation[Result]]) -> Result:
-        with self._turn():
+        with self._locked():
             return self._read(operation)
 
     def _read(self, operation: Callable[[], Operation[Result]]) -> Result:

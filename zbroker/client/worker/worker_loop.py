@@ -171,7 +171,7 @@ class WorkerLoop(LoopHandler):
         self._report_at = inf
         self._flushes: deque[tuple[int, OnDone]] = deque()
         """Each with the count of `_committed` that it waits for."""
-        self._refused, self._refusals_told, self._last_refused = 0, 0, ""
+        self._refused, self._refusals_logged, self._last_refused = 0, 0, ""
         self._is_leaving = False
         self._on_left: OnDone = lambda _error: None
         self._give_up_at = inf
@@ -227,10 +227,10 @@ class WorkerLoop(LoopHandler):
 
     def take_refusals(self) -> LeaseLost | None:
         """The error if an `ack` was refused since the last call."""
-        count = self._refused - self._refusals_told
+        count = self._refused - self._refusals_logged
         if not count:
             return None
-        self._refusals_told += count
+        self._refusals_logged += count
         others = f", nor did {count - 1:,} more" if count > 1 else ""
         return LeaseLost(f"the ack of {self._last_refused} did not count{others}: its lease had ended", count=count)
 
@@ -374,8 +374,8 @@ class WorkerLoop(LoopHandler):
         elif not self._outcomes and now >= self._report_at:
             self._report_at = inf
         times.append(self._send(now))
-        has_all_told = self._request is not None and not self._held and self._sent_outcomes == len(self._outcomes)
-        if self._report_at > now and not has_all_told:
+        has_sent_all = self._request is not None and not self._held and self._sent_outcomes == len(self._outcomes)
+        if self._report_at > now and not has_sent_all:
             times.append(self._report_at)
         wake_at = min(times)
         return wake_at if wake_at < inf else None

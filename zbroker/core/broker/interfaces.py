@@ -31,7 +31,7 @@ OnChecked = Callable[[int | ZBrokerError, int, int], None]
 Check = Callable[[CheckTransaction, OnChecked, int], None]
 """See `TransactionService.check`."""
 OnMarked = Callable[[ZBrokerError | None], None]
-"""Is told that a marker is committed and flushed, or why it has to be sent again."""
+"""Is called once a marker is committed and flushed, or with the reason why it has to be sent again."""
 
 
 class RequestContext(msgspec.Struct, frozen=True):
@@ -171,7 +171,7 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True):
     port: int
     rack: str | None = None
     advertised: tuple[str, int] | None = None
-    """The host and base port that clients are told instead."""
+    """The host and base port that clients are given instead."""
     kafka: str = ""
     """`HOST:PORT` of this node's gateway for Kafka's clients, or empty."""
     mqtt: tuple[tuple[str, int], ...] = ()

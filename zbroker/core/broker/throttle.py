@@ -2,7 +2,7 @@
 
 A request that exceeds the rate waits here, and the partitions of a user's clients take turns. A client has only a few
 requests in flight, so the wait slows it down. Before a waiting request would time out, the node gives it up: it sends
-a response that makes the client retry, and the retry keeps the request's turn. A request is never split, so it may
+a response that makes the client retry, and the retry keeps the request's place. A request is never split, so it may
 leave its bucket with a negative balance.
 """
 
@@ -27,8 +27,8 @@ LATE_MS = 20
 """A write that arrives this soon after a refusal was already in flight, and is refused too. Retries come later."""
 EXPIRE_MS = 50
 """The interval between checks for requests that have waited too long."""
-TURN_KEPT_MS = 10_000
-"""How long a lane that was given up keeps its turn. Otherwise a lane far back would never reach the front in time."""
+PLACE_KEPT_MS = 10_000
+"""How long a lane that was given up keeps its place. Otherwise a lane far back would never reach the front in time."""
 SLOWED_MS = 100
 """A user counts as slowed once it has waited this long, and for over a tenth of the time. Short waits are normal."""
 REPORTED_MS = 60_000
@@ -61,15 +61,15 @@ class _Lane:
     Attributes:
         refusals: the `give_up` callbacks of requests for which there was no memory. They are called late, because the
             client would otherwise retry at once.
-        turn: the lane's position in line. The lane with the lowest turn is served next.
+        place: the lane's number in the line. The lane with the lowest place is served next.
     """
 
-    __slots__ = ("deadline", "refusals", "turn", "waiting")
+    __slots__ = ("deadline", "place", "refusals", "waiting")
 
     def __init__(self) -> None:
         self.waiting: deque[Request] = deque()
         self.refusals: list[Callable[[], None]] = []
-        self.turn = 0
+        self.place = 0
         self.deadline = 0
         """The deadline of the first request in `refusals`."""
 
@@ -91,11 +91,11 @@ class Bucket:
         self.now = self._expire_at = self._size = self._waited = 0
         self._memory, self._active = memory, active
         self._lanes: dict[Hashable, _Lane] = {}
-        self._turns: dict[Hashable, _Lane] = {}
+        self._line: dict[Hashable, _Lane] = {}
         """The lanes that have waiting requests, in the order in which they are served."""
         self._numbers = count()
-        self._kept_turns: dict[Hashable, tuple[int, int]] = {}
-        """For each lane that was given up, its turn and the time until which the turn is kept."""
+        self._kept_places: dict[Hashable, tuple[int, int]] = {}
+        """For each lane that was given up, its place and the time until which the place is kept."""
         self._is_sorted = True
         self._refused_at: dict[Hashable, int] = {}
         self._is_stale = False
@@ -157,9 +157,9 @@ class Bucket:
         """Starts the requests that the rate allows, and gives up those that have waited too long."""
         self._advance(now)
         if not self._is_sorted and self._tokens >= 0:
-            self._turns, self._is_sorted = dict(sorted(self._turns.items(), key=lambda item: item[1].turn)), True
-        while self._turns and self._tokens >= 0 and not self._is_stale:
-            lane = self._turns.pop(name := next(iter(self._turns)))
+            self._line, self._is_sorted = dict(sorted(self._line.items(), key=lambda item: item[1].place)), True
+        while self._line and self._tokens >= 0 and not self._is_stale:
+            lane = self._line.pop(name := next(iter(self._line)))
             request = lane.waiting.popleft()
             if lane.waiting:
                 self._line_up(name, lane)
@@ -167,11 +167,11 @@ class Bucket:
                 del self._lanes[name]
             self._hold(-request.size)
             self._start(request)
-        ends_all = self._is_stale or (self._tokens >= 0 and not self._turns)
+        ends_all = self._is_stale or (self._tokens >= 0 and not self._line)
         if ends_all or now >= self._expire_at:
             self._expire_at, self._is_stale = now + EXPIRE_MS, False
             self._refused_at = {name: at for name, at in self._refused_at.items() if now < at + LATE_MS}
-            self._kept_turns = {name: kept for name, kept in self._kept_turns.items() if now < kept[1]}
+            self._kept_places = {name: kept for name, kept in self._kept_places.items() if now < kept[1]}
             for name, lane in list(self._lanes.items()):
                 if ends_all or now >= (lane.waiting[0].deadline if lane.waiting else lane.deadline):
                     self._give_up(name)
@@ -179,9 +179,9 @@ class Bucket:
             self._active.pop(self, None)
 
     def _line_up(self, name: Hashable, lane: _Lane) -> None:
-        kept = self._kept_turns.pop(name, None)
-        lane.turn = kept[0] if kept else next(self._numbers)
-        self._turns[name] = lane
+        kept = self._kept_places.pop(name, None)
+        lane.place = kept[0] if kept else next(self._numbers)
+        self._line[name] = lane
         self._is_sorted &= not kept
 
     def _advance(self, now: int) -> None:
@@ -205,8 +205,8 @@ class Bucket:
 
     def _give_up(self, name: Hashable) -> None:
         lane = self._lanes.pop(name)
-        if self._turns.pop(name, None):
-            self._kept_turns[name] = lane.turn, self.now + TURN_KEPT_MS
+        if self._line.pop(name, None):
+            self._kept_places[name] = lane.place, self.now + PLACE_KEPT_MS
         self._refused_at[name] = self.now
         for request in lane.waiting:
             self._hold(-request.size)

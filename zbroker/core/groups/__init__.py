@@ -14,7 +14,7 @@ module               what it has
 `rebalance`          from the present owners to a new target, without a moment at which a partition has two
 `target_assignments` when a new target is made, and how members are brought to it
 `coordinator`        the decisions: joins, heartbeats, leaves, ends of sessions
-`coordinator_result` what is decided: records, and the answers that rest on them
+`coordinator_result` what is decided: records, and the answers that depend on them
 `doubted_members`    which members are removed after a crash of all nodes
 `validation`         bounds of what is asked
 `offsets`            the decisions about committed offsets

@@ -42,7 +42,7 @@ class MemberSession(msgspec.Struct):
         timeout: its session timeout, ms.
         pending: its heartbeat that waits.
         assignment_version: counts the changes of its assignment.
-        told_version: the version in the last response to it, -1 before the first.
+        sent_version: the version in the last response to it, -1 before the first.
         reported_owned: what it last said to own, None where it has not.
         release_deadline: when it must have released what it is to, None where there is nothing.
         is_restarting: it left for a restart that keeps its place.
@@ -59,7 +59,7 @@ class MemberSession(msgspec.Struct):
     timeout: int
     pending: PendingHeartbeat | None = None
     assignment_version: int = 0
-    told_version: int = -1
+    sent_version: int = -1
     reported_owned: frozenset[TopicIdPartition] | None = None
     release_deadline: int | None = None
     is_restarting: bool = False

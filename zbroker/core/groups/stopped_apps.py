@@ -1,6 +1,6 @@
 """Decides which stream apps are missing: they were started by hand, and have ended although nobody meant them to.
 
-Only a worker knows how it was started and stopped. It says so in the note on its offsets, which outlasts a reboot.
+Only a worker knows how it was started and stopped. It says so in the metadata of its offsets, which outlast a reboot.
 """
 
 from __future__ import annotations
@@ -20,6 +20,6 @@ def is_missing(group: Group, run_time: int) -> bool:
     used_at = last_used(group)
     if used_at is None or not ABANDONED_AFTER_MS <= run_time - used_at < GIVEN_UP_AFTER_MS:
         return False
-    # A worker that is stopped on purpose changes only the notes of its own tasks.
-    notes = {value.metadata for positions in group.offsets.values() for value in positions.values()}
-    return notes == {BY_HAND_NOTE}
+    # A worker that is stopped on purpose changes only the metadata of its own tasks.
+    metadata = {value.metadata for positions in group.offsets.values() for value in positions.values()}
+    return metadata == {BY_HAND_NOTE}

@@ -258,7 +258,7 @@ class TargetAssignments:
         """An answer with the assignment."""
         reply = self.make_reply(group, member)
         reply.assignment = group_by_topic(member.assigned, self.catalog)
-        session.told_version = session.assignment_version
+        session.sent_version = session.assignment_version
         self._result.answer(requester, reply)
 
     def answer_pending(self, session: MemberSession, group: Group, member: Member) -> None:

@@ -374,7 +374,7 @@ class Checkpointer:
             flush=list(self._unflushed), flush_folder=self.has_unflushed_names,
             checkpoint=self._describe_log(), checkpointed=self._recorded_offset if self.is_marked_in_use else -1,
             segments=segments, snapshots=list(self.snapshots), entries=list(epochs.entries), epochs_saved=epochs_saved,
-            exact_from=log.producers.rollback_floor, settings=log.settings, has_files=self.has_files,
+            exact_from=log.producers.rollback_limit, settings=log.settings, has_files=self.has_files,
         )  # fmt: skip
 
     def make_skip(self, token: object, offset: int, epochs: LeaderEpochs) -> SkipDamage:

@@ -4,7 +4,7 @@ The state follows from the log's headers alone, so every replica has the same. I
 the clock: a leader whose clock is wrong forgets nobody.
 
 For each producer the last five written batches are remembered, and all that are not written yet. The state is rolled
-back with the log, down to `rollback_floor`: batches that newer ones pushed out are kept aside for a while.
+back with the log, down to `rollback_limit`: batches that newer ones pushed out are kept aside for a while.
 
 An outbox may repeat its last batch after months. So the newest producer id of each outbox stays for a year, and its
 earlier ids expire like all others (see `protocol.outbox_epochs`).
@@ -100,7 +100,7 @@ class ProducerStates:
         written_offset: everything below it is written. Of those batches, each producer keeps the last five.
         last_run_time: run time of the newest batch in the log.
         changes: grows with each change: the newest snapshot is up to date as long as this stays.
-        rollback_floor: the smallest offset to which `rollback` is exact.
+        rollback_limit: the smallest offset to which `rollback` is exact.
         transactions: the transactional producers.
         transactional_end: the offset after the newest transactional batch or marker that was appended, or 0.
         fence_end: the same for a producer's fence, which is a blank. It is not saved.
@@ -121,7 +121,7 @@ class ProducerStates:
 
     __slots__ = (
         "_earlier", "_forgotten", "_holds", "_idle", "_next_sweep", "_producers", "changes", "expiry", "fence_end",
-        "last_run_time", "rollback_floor", "transactional_end", "transactions", "written_offset",
+        "last_run_time", "rollback_limit", "transactional_end", "transactions", "written_offset",
     )  # fmt: skip
 
     def __init__(self, expiry: int) -> None:
@@ -129,7 +129,7 @@ class ProducerStates:
         self.written_offset = 0
         self.last_run_time = -1
         self.changes = 0
-        self.rollback_floor = 0
+        self.rollback_limit = 0
         self._producers: dict[int, list[BatchMetadata]] = {}
         """The producers that are not in `_idle`."""
         self._idle = IdleProducers()
@@ -299,7 +299,7 @@ class ProducerStates:
         while len(entries) > self.BATCHES_RETAINED and entries[self.BATCHES_RETAINED].base_offset < self.written_offset:
             self._forgotten.append((header.base_offset, header.producer_id, entries.pop(0)))
             if len(self._forgotten) > self.ROLLBACK_MAX:
-                self.rollback_floor = max(self.rollback_floor, self._forgotten.popleft()[0] + 1)
+                self.rollback_limit = max(self.rollback_limit, self._forgotten.popleft()[0] + 1)
 
     def rollback(self, offset: int, time: int) -> None:
         """Forgets all batches from an offset on; `time` is the run time of the last batch before it."""
@@ -336,7 +336,7 @@ class ProducerStates:
                 forgotten[producer] = transactions.pop(producer).marker_offset
                 if self.transactions[producer] is last:
                     del self.transactions[producer]
-                    self.rollback_floor = max(self.rollback_floor, offset)
+                    self.rollback_limit = max(self.rollback_limit, offset)
         state = {}
         outboxes = self._newest_of_outboxes(offset, time)
         for producer, entries in list(self._producers.items()):
@@ -347,7 +347,7 @@ class ProducerStates:
                 state[producer] = self._batches_to_save(known)
             elif len(known) == len(entries):
                 del self._producers[producer]  # expired, and nothing in flight
-                self.rollback_floor = max(self.rollback_floor, offset)
+                self.rollback_limit = max(self.rollback_limit, offset)
         snapshot = ProducerSnapshot(offset, time, self._idle.beside(state), transactions)
         self._sweep()
         return snapshot
@@ -371,7 +371,7 @@ class ProducerStates:
         """Replaces the state by that of a snapshot."""
         self._producers = {producer: list(entries) for producer, entries in snapshot.producers.items()}
         self.last_run_time = snapshot.last_run_time
-        self.written_offset = self.rollback_floor = snapshot.offset
+        self.written_offset = self.rollback_limit = snapshot.offset
         self._forgotten.clear()
         self._earlier.clear()
         self._set_transactions(dict(snapshot.transactions))
@@ -408,7 +408,7 @@ class ProducerStates:
         for block in self._idle.blocks:
             if time - block.newest_run_time > self.expiry:
                 self._idle.remove(block)
-                self.rollback_floor = max(self.rollback_floor, offset)
+                self.rollback_limit = max(self.rollback_limit, offset)
             elif time - block.oldest_run_time > self.expiry:
                 self._wake(block)
 
@@ -506,7 +506,7 @@ class ProducerStates:
         self.transactions[producer] = state
         self.changes += 1
         while len(earlier) > self.TRANSACTION_CHANGES_MAX and earlier[0][0] < self.written_offset:
-            self.rollback_floor = max(self.rollback_floor, earlier.popleft()[0] + 1)
+            self.rollback_limit = max(self.rollback_limit, earlier.popleft()[0] + 1)
 
     def _transactions_below(self, offset: int) -> dict[int, TransactionState]:
         transactions = dict(self.transactions)

@@ -427,7 +427,7 @@ class _Recovery:
             snapshots.append(offset)
 
     def _remove_deleted_segments(self) -> None:
-        """Deletes these segments, whose headers are not needed any more, temporary files and stray time maps."""
+        """Deletes these segments, whose headers are not needed any more, temporary files and leftover time maps."""
         for base in self.deleted_segments:
             for suffix in (*file_names.CACHES, file_names.LOG):
                 durable_file.remove(self.files, file_names.path(self.folder, base, suffix))
@@ -572,14 +572,14 @@ class _Recovery:
             # Earlier segments may be lost, and not deleted. As leader, this log would have them deleted everywhere.
             state.start_offset = 0
             state.damaged.append((0, first))
-        floor = self.recorded_end if known else max(first, self.recorded_end)
+        flushed_end = self.recorded_end if known else max(first, self.recorded_end)
         snapshot = newest_producer_snapshot(self.files, self.folder, state.snapshots, 1 << 62)
         if snapshot is not None:
             state.producers.restore(snapshot)
             state.snapshot = snapshot.offset
         from_offset = -1 if snapshot is None else snapshot.offset
         self.flushed_below = 1 << 62
-        self._scan([(base, 0) for base in self.bases], None, ScanCursor(first), floor, from_offset)
+        self._scan([(base, 0) for base in self.bases], None, ScanCursor(first), flushed_end, from_offset)
         if from_offset > state.end_offset:
             self._rebuild_producers(state.end_offset)
 
@@ -588,7 +588,7 @@ class _Recovery:
         todo: list[tuple[int, int]],
         first: Segment | None,
         bounds: ScanCursor,
-        floor: int,
+        flushed_end: int,
         producers_from: int = -1,
     ) -> None:
         """Scans segments in order.
@@ -597,7 +597,7 @@ class _Recovery:
             todo: base offset of each segment, and the position from which to scan it.
             first: the first segment, where the checkpoint knows it.
             bounds: what is expected of the first batch.
-            floor: everything below this offset had been on disk.
+            flushed_end: everything below this offset had been on disk.
             producers_from: from this offset on, batches are new to the producers' state.
         """
         expected = bounds.offset
@@ -622,7 +622,7 @@ class _Recovery:
             bounds.limit = todo[number + 1][0] if number + 1 < len(todo) else 1 << 62
             ended = self._scan_one(scanned, bounds, producers_from, todo[number + 1 :])
             segment.end_offset = bounds.offset
-        self._apply_scans(scans, expected, floor)
+        self._apply_scans(scans, expected, flushed_end)
 
     def _scan_one(
         self, scanned: _ScannedSegment, bounds: ScanCursor, producers_from: int, following: list[ScanStart]
@@ -696,13 +696,13 @@ class _Recovery:
             self.flushed_below = flushed_below_hole(self.files, self.folder, behind, expected)
         return bounds.offset < self.flushed_below
 
-    def _apply_scans(self, scans: list[_ScannedSegment], expected: int, floor: int) -> None:
+    def _apply_scans(self, scans: list[_ScannedSegment], expected: int, flushed_end: int) -> None:
         """Decides where the log ends, notes damage between segments, and truncates what is torn."""
         state = self.state
         holds_end = bool(scans) and scans[0].segment.base_offset <= expected
         default = 0 if holds_end else -1
         last = max((n for n, scanned in enumerate(scans) if scanned.batch_count), default=default)
-        self._keep_tail(scans, last, floor)
+        self._keep_tail(scans, last, flushed_end)
         end, time = expected, -1
         for scanned in scans[: last + 1]:
             segment = scanned.segment
@@ -714,12 +714,12 @@ class _Recovery:
                 self._truncate_tail(scanned)
             time = segment.last_run_time = max(time, segment.last_run_time)
             state.segments.append(segment)
-        lost = end < floor
+        lost = end < flushed_end
         if last >= 0 and not lost:
             self._truncate_tail(scans[last])
         if lost:
-            state.damaged.append((end, floor))
-            end = floor
+            state.damaged.append((end, flushed_end))
+            end = flushed_end
         for scanned in scans[last + 1 :]:
             state.torn_bytes += scanned.used_size
             if scanned.segment.base_offset == end and (not state.segments or end > state.segments[-1].base_offset):
@@ -738,7 +738,7 @@ class _Recovery:
             segment.end_offset = following.base_offset
         state.segments[-1].end_offset = state.end_offset = end
 
-    def _keep_tail(self, scans: list[_ScannedSegment], last: int, floor: int) -> None:
+    def _keep_tail(self, scans: list[_ScannedSegment], last: int, flushed_end: int) -> None:
         """Copies everything behind the log's last batch, which is in the scan with the number `last`."""
         parts = [whole_segment(self.folder, each.segment.base_offset, each.size) for each in scans]
         if last >= 0:
@@ -746,7 +746,7 @@ class _Recovery:
         parts = [parts[at] for at in range(max(last, 0), len(scans)) if scans[at].used_size > parts[at].start]
         if not parts:
             return
-        is_known_damage = parts[0].base_offset < floor
+        is_known_damage = parts[0].base_offset < flushed_end
         is_unexplained = not (self.settings.is_replicated or is_known_damage or self._looks_torn(parts[0]))
         if not is_unexplained and self.unreadable.isdisjoint(part.path for part in parts):
             cut_off.keep(self.files, self.folder, parts)

@@ -2,7 +2,7 @@
 
 The proof is in the log's own batches, since its producer state forgets producers, and skips sequences after a loss.
 Each record must be there with the same producer id, epoch, sequence and content, however the records are grouped.
-Whatever is not proven stays set aside. Never changes the log.
+Every other batch stays set aside. Never changes the log.
 
 A file is copied to `cut_off`, and then replaced or removed in one step. After a restart the search begins again.
 """

@@ -126,7 +126,7 @@ class StorageRequest(msgspec.Struct, eq=False, kw_only=True):
         lane: see the module.
         accepts_bad_blocks: the request skips what the disk fails to read. Otherwise a read error ends the request.
         failed_reads: how often that has happened (`read_retries`).
-        skipped_error: describes the last read error that it has skipped. If there is one, no damage is proven.
+        skipped_error: describes the last read error that it has skipped. If there is one, no damage is certain.
     """
 
     owner: str

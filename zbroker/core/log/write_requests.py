@@ -356,7 +356,7 @@ class Truncate(StorageRequest):
         checkpointed: recovery point of the checkpoint on disk, -1 where that does not say that the log is in use.
         segments: copies of the log's segments; the last one that stays has its index, if that is in memory.
         entries: the epoch table; `epochs_saved`: it is on disk.
-        exact_from: the log can roll back its producers' state to this offset (`ProducerStates.rollback_floor`).
+        exact_from: the log can roll back its producers' state to this offset (`ProducerStates.rollback_limit`).
         has_files: False if there is nothing to discard but epochs in memory.
         keeps_tail: what is discarded is copied to `cut_off` first.
     """

@@ -1,6 +1,6 @@
 """Notes which partitions have changed in the metadata since a reader last looked.
 
-A cluster may have thousands of partitions, but usually one of them changes at a time. With these notes the reader looks
+A cluster may have thousands of partitions, but usually one of them changes at a time. With these marks the reader looks
 only at that one.
 """
 
@@ -28,7 +28,7 @@ class ChangedPartitions(dict[str, set[int] | None]):
         self.update(dict.fromkeys(topic_ids))
 
     def merge(self, others: Mapping[str, set[int] | None]) -> None:
-        """Adds the notes of another object."""
+        """Adds the changes of another object."""
         for topic_id, partitions in others.items():
             if partitions is None:
                 self[topic_id] = None

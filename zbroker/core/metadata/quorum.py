@@ -341,7 +341,7 @@ class MetadataQuorum:
 
         A decision may have no records, for example if the controller refuses a request. Then it is answered once all
         earlier records are committed and a majority of the voters has confirmed that this node still leads. Otherwise
-        the answer could rest on old metadata.
+        the answer could depend on old metadata.
 
         Args:
             on_commit: called with None once the decision is committed, or with the error if the outcome is not known.

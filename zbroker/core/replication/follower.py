@@ -1,6 +1,6 @@
 """The follower of one replicated log: takes what continues its log, and tells the leader how far it got.
 
-Owns one session with one leader, and the high watermark as that leader told it. Never decides whom to follow (its
+Owns one session with one leader, and the high watermark as that leader reported it. Never decides whom to follow (its
 owner does, by epoch), and never truncates but at a session's beginning, below the high watermark only where that is
 allowed: under an epoch that is recorded as an unclean election, or in a full resync once the replica is out of the ISR.
 Without an unclean election, it first sets aside the committed records that the leader lacks.
@@ -340,8 +340,8 @@ class Follower:
         last = min(message.base_offset, log.end_offset) - 1
         is_damaged = 0 <= self._first_damaged() <= last
         differs = is_damaged and log.epoch_at(last) != message.prev_epoch
-        is_proven = message.base_offset <= log.end_offset  # otherwise the leader's epoch is that of a later record
-        return differs and (self._may_be_acknowledged(last) or (is_proven and self._must_survive(last)))
+        is_certain = message.base_offset <= log.end_offset  # otherwise the leader's epoch is that of a later record
+        return differs and (self._may_be_acknowledged(last) or (is_certain and self._must_survive(last)))
 
     def _must_set_aside(self, message: AppendEntries) -> bool:
         if self._may_discard or self._has_agreed:

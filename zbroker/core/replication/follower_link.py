@@ -44,7 +44,7 @@ COPIES_MAX, COPY_BYTES_MAX = 2, 512 << 10
 """Copies of a queue in flight, and the bytes of each. The follower writes a copy while the next copy is on its way."""
 SMALL_COPY_MAX = WINDOW_MIN // COPIES_MAX
 """A follower that lacks at most so many bytes needs only one copy, on any link."""
-COPY_REST_FACTOR = 2
+COPY_PAUSE_FACTOR = 2
 """While bulk waits, a pause follows each copy: so many times as long as the copy took."""
 SPEED_MIN, SILENCE_MAX_MS = 32, 10_000
 """A lane's silence is put down to its queue for as long as that takes at so many bytes a ms, up to this time."""
@@ -127,7 +127,7 @@ class FollowerLink:
         self._live = _Lane()
         self._bulk = _Lane()
         self._waiting: dict[Queue, dict[tuple[Waiter, str], None]] = {queue: {} for queue in get_args(Queue)}
-        self._turn: Waiter | None = None
+        self._served: Waiter | None = None
         self._full_at = self._next_copy_at = self._counted_at = self._faded_at = self._silent_since = NEVER
         self._arrived_bytes = self._busy_ms = self._speed_before_silence = 0.0
         self._has_arrivals = False
@@ -233,7 +233,7 @@ class FollowerLink:
         if append.copy_queue:
             self.copies[append.copy_queue] -= 1
             if append.copy_queue == "copy" and append.is_bulk:
-                self._next_copy_at = now + COPY_REST_FACTOR * (now - append.sent_at)
+                self._next_copy_at = now + COPY_PAUSE_FACTOR * (now - append.sent_at)
 
     def forget(self, append: Append) -> None:
         """Frees the room of an append whose session has ended."""
@@ -247,10 +247,10 @@ class FollowerLink:
     def admit(self, waiter: Waiter, node: str, now: int, queue: Queue) -> bool:
         """Returns whether a leader may send one append of bulk, or read one copy. If not, it is called in its turn."""
         waiting = self._waiting[queue]
-        if (waiting and waiter is not self._turn) or not self._has_room(now, queue):
+        if (waiting and waiter is not self._served) or not self._has_room(now, queue):
             waiting[waiter, node] = None
             return False
-        self._turn = None
+        self._served = None
         if queue != "bulk":
             self.copies[queue] += 1
         return True
@@ -264,9 +264,9 @@ class FollowerLink:
     def _wake_first(self, waiting: dict[tuple[Waiter, str], None], now: int) -> None:
         waiter, node = next(iter(waiting))
         del waiting[waiter, node]
-        self._turn = waiter
+        self._served = waiter
         waiter.on_link_free(node, now)
-        self._turn = None
+        self._served = None
 
     def _has_room(self, now: int, queue: Queue) -> bool:
         if queue == "bulk":

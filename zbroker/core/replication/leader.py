@@ -710,7 +710,7 @@ class Leader:
             message.full_resync = follower.needs_resync and not self._may_lead_next(follower.node)
             if log.damaged and settings.shares_damage:
                 in_memory_from = self.uncommitted[0][0] if self.uncommitted else log.end_offset
-                message.damaged = merge_ranges(repairs.proven_damage(log), end=in_memory_from)
+                message.damaged = merge_ranges(repairs.confirmed_damage(log), end=in_memory_from)
                 message.may_skip = self._may_skip(follower.node)
         follower.next_offset = following
         if following > self.sent_beyond:

@@ -14,7 +14,7 @@ from zbroker.core.replication.follower_progress import FollowerProgress
 SPARE_BYTES = 32 << 20
 
 
-def proven_damage(log: Log) -> list[tuple[int, int]]:
+def confirmed_damage(log: Log) -> list[tuple[int, int]]:
     """Returns the damaged ranges in a log's segments, without records that the disk merely fails to read."""
     unreadable = [(each.base_offset, each.end_offset) for each in log.segments if each.was_unreadable]
     return merge_ranges(subtract_ranges(log.damaged, [*log.read_retries.unreadable, *unreadable]), log.first_offset)

@@ -8,5 +8,5 @@ module       owns
 `parameters` the numbers in a request's query; pure
 ============ ====================================================================
 
-It knows no route and no topic. It imports only the floors below `gateways`, and no other part of `gateways`.
+It knows no route and no topic. It imports only the layers below `gateways`, and no other part of `gateways`.
 """

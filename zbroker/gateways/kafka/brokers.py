@@ -1,4 +1,4 @@
-"""The cluster as Kafka's clients are told it: which brokers there are, and which of them stands for a node.
+"""The cluster as Kafka's clients see it: which brokers there are, and which of them stands for a node.
 
 Each node's gateway is a broker, and leads what its node leads. Any gateway can serve any partition, though. So another
 one stands in for a gateway that is down or was never configured. A gateway without a node is the only broker.
@@ -45,7 +45,7 @@ class Brokers:
 
     Attributes:
         configured: all gateways by their nodes' names.
-        live: those that clients are told.
+        live: those that clients are given.
     """
 
     def __init__(self, nodes: Sequence[Node], own_node: str, advertised: Address, silent: Collection[str]) -> None:

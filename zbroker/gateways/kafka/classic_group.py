@@ -1,6 +1,6 @@
 """One group of Kafka's classic protocol: all members join, their leader assigns, and all fetch their assignments.
 
-Pure: it is told the time, in seconds. A request that has to wait brings a function for its response.
+Pure: the caller passes in the time, in seconds. A request that has to wait brings a function for its response.
 
 =================== ============================================= =================== ================================
 state               on                                            next                effect

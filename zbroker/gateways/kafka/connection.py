@@ -34,7 +34,7 @@ USER_PIPELINE_BYTES = 32 << 20
 GREETING_TIMEOUT, IDLE_TIMEOUT = 30.0, 600.0
 """Seconds for the login, and without progress afterwards."""
 EXPECTED_TIMEOUT = 3.0
-TURN = 0.002
+TIME_SLICE = 0.002
 """Seconds after which a connection with more requests lets the others go first."""
 SMALL_REQUEST = 1024
 """Bytes up to which a request is decoded at once, so that heartbeats do not queue behind large requests."""
@@ -65,7 +65,7 @@ class Connection(asyncio.Protocol):
     def __init__(self, gateway: Gateway, connections: set[Connection], host: str) -> None:
         self.session = Session(gateway, host)
         self.memory = 0
-        self.active_at = self._opened_at = self._turn_ends = monotonic()
+        self.active_at = self._opened_at = self._slice_ends = monotonic()
         self._gateway, self._connections = gateway, connections
         self._transport: asyncio.Transport | None = None
         self._socket: socket.socket | None = None
@@ -162,7 +162,7 @@ class Connection(asyncio.Protocol):
         while not condition():
             self._changed.clear()
             await self._changed.wait()
-            self._turn_ends = monotonic() + TURN
+            self._slice_ends = monotonic() + TIME_SLICE
 
     async def _read(self, size: int) -> memoryview:
         if self._buffered < size:
@@ -223,9 +223,9 @@ class Connection(asyncio.Protocol):
             self.close()
 
     async def _take_request(self) -> None:
-        if self._buffered and monotonic() > self._turn_ends:
+        if self._buffered and monotonic() > self._slice_ends:
             await asyncio.sleep(0)
-            self._turn_ends = monotonic() + TURN
+            self._slice_ends = monotonic() + TIME_SLICE
         if not self._has_room():
             await self._until(self._has_room)
         start = await self._read(wire.INT32.size)

@@ -138,7 +138,7 @@ def _tell_node(data: bytes) -> None:
 
 
 class ShareMember(msgspec.Struct):
-    """A member of a share group. `assignment` is what it was last told: the number of partitions by topic id."""
+    """A member of a share group. `assignment` is what it was last sent: the number of partitions by topic id."""
 
     queue: str
     member_id: str

@@ -1,4 +1,4 @@
-"""Loops over what a client has sent, in turns that leave the event loop to the other clients."""
+"""Loops over what a client has sent, in time slices that leave the event loop to the other clients."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from itertools import islice
 from time import monotonic
 from typing import TypeVar
 
-TURN = 0.003
+TIME_SLICE = 0.003
 """Seconds."""
 EVENTS_MAX = 32
 """Sockets that are served in one turn."""
@@ -19,12 +19,12 @@ T = TypeVar("T")
 
 
 async def paced(items: Iterable[T]) -> AsyncIterator[T]:
-    """The items, with a pause after each `TURN`. They must not be of a collection that others change meanwhile."""
-    turn_ends = monotonic() + TURN
+    """Yields the items, with a pause after each `TIME_SLICE`. Nobody may change their collection meanwhile."""
+    slice_ends = monotonic() + TIME_SLICE
     for item in items:
-        if monotonic() > turn_ends:
+        if monotonic() > slice_ends:
             await asyncio.sleep(0)
-            turn_ends = monotonic() + TURN
+            slice_ends = monotonic() + TIME_SLICE
         yield item
 
 

@@ -46,7 +46,7 @@ class Subscription(msgspec.Struct):
     epoch: int = 0
     """The member's latest epoch that this gateway has seen."""
     owned: list[TopicPartitions] | None = None
-    """What it has last reported; None if it was told another assignment since."""
+    """What it has last reported; None if it was sent another assignment since."""
     matches: dict[str, bool] = {}
     """Whether the topics that were known last match the expression."""
     size: int = 0

@@ -52,8 +52,8 @@ class TopicConfigs:
         for setting, most in (("max_batch", batch_max), ("min_insync", self._settings.replicas)):
             if setting in settings:
                 settings[setting] = min(int(settings[setting]), most)
-        told = to_configs(resolve(self._topic.settings | settings, {}, ANY_NODES))
-        kept = {name: text for name, text in texts.items() if text != told[name] or text == self.defaults[name]}
+        shown_texts = to_configs(resolve(self._topic.settings | settings, {}, ANY_NODES))
+        kept = {name: text for name, text in texts.items() if text != shown_texts[name] or text == self.defaults[name]}
         return Change(settings, {name: kept.get(name) for name in wanted if name in kept | self._topic.kafka_configs})
 
 

@@ -49,7 +49,7 @@ class Message(msgspec.Struct, gc=False):
     Attributes:
         expiry: seconds from the timestamp on.
         sender: the token of the session that has published it, if the record names one.
-        is_stray: it is a will that did not fit its topic's schema, and so lies among the refused messages.
+        is_refused_will: it is a will that did not fit its topic's schema, and so lies among the refused messages.
         saved_ref: stands in for `ref` in a message from the snapshot. Only erasures look at it.
     """
 
@@ -62,7 +62,7 @@ class Message(msgspec.Struct, gc=False):
     retain: bool = False
     expiry: int | None = None
     sender: bytes | None = None
-    is_stray: bool = False
+    is_refused_will: bool = False
     saved_ref: Ref = NO_REF
 
     @property
@@ -132,8 +132,8 @@ def message_of(partition: str, record: Record, topic: str, is_own: bool) -> Mess
     if record.headers:
         read_headers(message, is_own)
         # A producer id can be forged. The writers of a route must not reach other routes by that.
-        # Servers up to 0.25 have stored stray wills in `mqtt`, where they may still wait for a session.
-        message.is_stray = message.is_stray and record.topic in (refused_topic(topic), DEFAULT_TOPIC)
+        # Servers up to 0.25 have stored refused wills in `mqtt`, where they may still wait for a session.
+        message.is_refused_will = message.is_refused_will and record.topic in (refused_topic(topic), DEFAULT_TOPIC)
     return message
 
 
@@ -146,7 +146,7 @@ def read_headers(message: Message, is_own: bool) -> None:
         message.expiry = number_in(headers[EXPIRY], 0xFFFF_FFFF)
     if is_own:
         message.sender = headers.get(CLIENT)
-        message.is_stray = WILL in headers
+        message.is_refused_will = WILL in headers
 
 
 def number_in(value: bytes | None, largest: int) -> int | None:
@@ -167,7 +167,7 @@ def properties_of(message: Message, identifiers: Iterable[int], now: int) -> byt
             own[name] = value
         elif name == UPDATE_HEADER:
             continue  # it is meant for queries, and a small device has little room for a message
-        elif is_text(name.encode()) and is_text(value or b"") and not (message.is_stray and name == ERROR):
+        elif is_text(name.encode()) and is_text(value or b"") and not (message.is_refused_will and name == ERROR):
             parts.append(encode_property(Property.USER_PROPERTY, (name.encode(), value or b"")))
     if own.get(UTF8) == TRUE:
         parts.append(encode_property(Property.PAYLOAD_FORMAT, 1))

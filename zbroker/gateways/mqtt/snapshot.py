@@ -81,7 +81,7 @@ class SavedMessage(Value, kw_only=True):
     """A retained message.
 
     Attributes:
-        is_stray: it is a will that did not fit its topic's schema.
+        is_refused_will: it is a will that did not fit its topic's schema.
         holder: the user, the host and the client id of its publisher, if these are known.
         place, offset: where its record was stored. Without them, it is older than every erasure.
     """
@@ -89,7 +89,7 @@ class SavedMessage(Value, kw_only=True):
     timestamp: int
     payload: bytes
     headers: Headers = ()
-    is_stray: bool = False
+    is_refused_will: bool = msgspec.field(default=False, name="is_stray")
     holder: Annotated[tuple[str, ...], msgspec.Meta(min_length=3, max_length=3)] | None = None
     place: str = ""
     offset: int = -1

@@ -13,5 +13,5 @@ module       owns
 `tables`     copies of tables, and the bound on their memory
 ============ ====================================================================
 
-It imports only the floors below `gateways`, and no other part of `gateways`.
+It imports only the layers below `gateways`, and no other part of `gateways`.
 """

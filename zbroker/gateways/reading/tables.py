@@ -77,7 +77,7 @@ class CachedTable:
     """One user's copy of a table. Requests take turns.
 
     Attributes:
-        requests: how many have their turn, or wait for it.
+        requests: how many use the table, or wait for it.
         used_at: monotonic, in seconds. The owner sets it, and calls `clear` before it drops the copy.
         refused_until: on the same clock, until when the table counts as too large.
     """
@@ -93,19 +93,19 @@ class CachedTable:
         self._client = client
         self._memory = memory
         self._lock = asyncio.Lock()
-        self._turns = 0
-        self._current_in_turn = -1
-        """The last turn after which the copy was up to date."""
+        self._uses = 0
+        self._current_in_use = -1
+        """The number of the last use after which the copy was up to date."""
 
     async def get(self, key: bytes) -> Record | None:
         """Returns a key's record, as of some moment during the call. Until the caller waits, the copy is as of then."""
-        turns_before = self._turns
+        uses_before = self._uses
         async with self._exclusively():
             # Requests that have waited together share one question to the leader, if that was asked after they came.
-            if not turns_before < self._current_in_turn == self._turns:
-                self._turns += 1
+            if not uses_before < self._current_in_use == self._uses:
+                self._uses += 1
                 await self._client.run(self.reader.catch_up())
-                self._current_in_turn = self._turns
+                self._current_in_use = self._uses
             return self.record_of(key)
 
     def record_of(self, key: bytes) -> Record | None:
@@ -114,15 +114,15 @@ class CachedTable:
         return self.reader.copy.records.get(key)
 
     @contextlib.asynccontextmanager
-    async def turn(self) -> AsyncIterator[None]:
+    async def locked(self) -> AsyncIterator[None]:
         """Waits until the caller may run operations of `reader` and `writer`."""
         async with self._exclusively():
-            self._turns += 1
+            self._uses += 1
             yield
 
     def clear(self) -> None:
         """Frees the records. The writer keeps its producer id."""
-        self.reader.copy.records.clear()  # so that no revisions are remembered: no caller keeps any between turns
+        self.reader.copy.records.clear()  # so that no revisions are remembered: no caller keeps any between uses
         self.reader.start_over()
         self._memory.release(self)
 

@@ -56,7 +56,7 @@ class Question(msgspec.Struct, frozen=True):
 
 
 class Ask(msgspec.Struct, tag=True, frozen=True):
-    """Begins the work on a question. The database sends any number of `Rows`, and then `Answer` or `Failure`."""
+    """Begins the work on a question. The database sends any number of `RowData`, and then `Answer` or `Failure`."""
 
     number: int
     question: Question
@@ -68,8 +68,8 @@ class Cancel(msgspec.Struct, tag=True, frozen=True):
     number: int
 
 
-class Rows(msgspec.Struct, tag=True, frozen=True):
-    """Whole messages for the client, each with one row. Without any, the earlier rows do not count."""
+class RowData(msgspec.Struct, tag=True, frozen=True):
+    """Whole messages for the client, each with one row. If `data` is empty, the earlier rows do not count."""
 
     number: int
     data: bytes
@@ -100,7 +100,7 @@ class Ending(msgspec.Struct, tag=True, frozen=True):
     reason: str
 
 
-Message = Start | Ask | Cancel | Rows | Answer | Failure | Ending
+Message = Start | Ask | Cancel | RowData | Answer | Failure | Ending
 
 _DECODER = msgspec.msgpack.Decoder(Message)
 

@@ -42,8 +42,8 @@ class _Statement:
     """
     Attributes:
         sql: of a `copy`, only its query.
-        columns: those that the client was told last.
-        is_described: whether the client was told them for the statement itself, and not for one of its portals.
+        columns: those that the client was sent last.
+        is_described: whether the client was sent them for the statement itself, and not for one of its portals.
     """
 
     sql: str
@@ -76,13 +76,13 @@ class Conversation:
     """One connection.
 
     Args:
-        users_turn: shared by a user's connections, and held while a thread reads one of their long messages.
+        users_lock: shared by a user's connections, and held while a thread reads one of their long messages.
     """
 
     def __init__(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, session: Session, users_turn: asyncio.Lock
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, session: Session, users_lock: asyncio.Lock
     ) -> None:
-        self._users_turn = users_turn
+        self._users_lock = users_lock
         self._reader = reader
         self._writer = writer
         self._session = session
@@ -107,7 +107,7 @@ class Conversation:
                 # After an error, the rest of a batch of the extended protocol is ignored.
                 if kind == wire.SYNC or not self._has_failed:
                     await self._answer(kind, body)
-                await self._take_turns()
+                await self._let_others_run()
         finally:
             self._close_portals()
 
@@ -139,7 +139,7 @@ class Conversation:
     async def _take_apart(self, read: Callable[[AnyStr], Read], data: AnyStr) -> Read:
         if len(data) <= SHORT_BYTES:
             return read(data)
-        async with self._users_turn:
+        async with self._users_lock:
             return await asyncio.to_thread(read, data)
 
     async def _handle(self, request: wire.Request | None) -> None:
@@ -174,7 +174,7 @@ class Conversation:
             if columns := await self._columns_of(portal):
                 self._output += wire.row_description(columns)
             await self._execute(portal, 0, is_alone=len(statements) == 1)
-            await self._take_turns()
+            await self._let_others_run()
         self._close_portal("")
 
     async def _parse(self, request: wire.Parse) -> None:
@@ -228,7 +228,7 @@ class Conversation:
         self._output += wire.row_description(statement.columns or [])
 
     async def _columns_of(self, portal: _Portal) -> list[Column]:
-        """Returns the columns that the client is told for a portal. A `copy` has none."""
+        """Returns the columns that the client is sent for a portal. A `copy` has none."""
         statement = portal.statement
         if statement.copy is not None:
             return []
@@ -262,7 +262,7 @@ class Conversation:
         for rows in result.take(count):
             self._output += rows
             if len(self._output) > CHUNK_BYTES:
-                await self._take_turns()
+                await self._let_others_run()
         return count
 
     async def _copy(self, portal: _Portal, form: CopyFormat) -> None:
@@ -380,7 +380,7 @@ class Conversation:
         self._output.clear()
         await self._writer.drain()
 
-    async def _take_turns(self) -> None:
+    async def _let_others_run(self) -> None:
         """Bounds the output, and lets the other connections work. A fast client never makes this one wait."""
         if len(self._output) > CHUNK_BYTES:
             await self._flush()

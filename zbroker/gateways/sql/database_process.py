@@ -97,7 +97,7 @@ class DatabaseProcess:
         with self._child.stdout as pipe:
             for message in channel.receive_all(pipe):
                 match message:
-                    case channel.Rows():
+                    case channel.RowData():
                         self._add_rows(message)
                     case Answer():
                         self._post(message.number, message)
@@ -109,7 +109,7 @@ class DatabaseProcess:
         with contextlib.suppress(RuntimeError):  # the server has stopped
             self._loop.call_soon_threadsafe(self._on_end, reason or f"its process ended with the status {status}")
 
-    def _add_rows(self, rows: channel.Rows) -> None:
+    def _add_rows(self, rows: channel.RowData) -> None:
         try:
             self._open[rows.number][0].add(rows.data)
         except (KeyError, ValueError):

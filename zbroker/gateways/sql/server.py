@@ -83,7 +83,7 @@ class _Server:
         self._conversations: dict[bytes, Conversation] = {}
         """By the key that cancels their statements."""
         self._connections: Counter[str] = Counter()
-        self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._users_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._zones: dict[str, str] = {}
         self._refusals = LogLimiter(REFUSALS_INTERVAL_S, REFUSED_HOSTS_MAX)
 
@@ -170,7 +170,7 @@ class _Server:
     async def _converse(self, client: Client, key: KeyFile | None, options: dict[str, str]) -> None:
         session = Session(partial(self._databases.ask, key), options, self._zones)
         user = key.user if key else ""
-        conversation = Conversation(client.reader, client.writer, session, self._turns[user])
+        conversation = Conversation(client.reader, client.writer, session, self._users_locks[user])
         with self._admitting(user, conversation) as cancel_key:
             client.writer.write(wire.LOGGED_IN)
             await session.start(self._time_zone)

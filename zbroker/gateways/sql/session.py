@@ -63,10 +63,10 @@ class Session:
 
     def take_unreported(self) -> dict[str, str]:
         """Returns the settings of which the client has yet to be told."""
-        told = self._reported
+        before = self._reported
         own = {"session_authorization": self._user, "TimeZone": self._settings.current["timezone"]}
         self._reported = settings.REPORTED | own
-        return {name: value for name, value in self._reported.items() if told.get(name) != value}
+        return {name: value for name, value in self._reported.items() if before.get(name) != value}
 
     async def ask(self, question: Question) -> Result:
         """Returns the database's result for a statement, with this session's settings. Raises `SqlError`."""

@@ -17,7 +17,7 @@ REPORTED = {
     "standard_conforming_strings": "on",
     "is_superuser": "off",
 }
-"""The fixed settings that a client is told at the start. Tools choose their catalog queries by the version."""
+"""The fixed settings that a client is sent at the start. Tools choose their catalog queries by the version."""
 
 FIXED = {name.lower(): value for name, value in REPORTED.items()} | {
     "server_version_num": "150000",

@@ -209,7 +209,7 @@ class WebApp:
         is_csv = _wants_csv(parameters.text("format"), request.headers.get("accept", ""))
         if is_csv and choices.selection.as_text:
             raise InvalidRequest("values: CSV has a column for each field; for the stored text, add format=json")
-        async with self._downloads.page_turn(login.pages):
+        async with self._downloads.page_permit(login.pages):
             if is_csv and choices.limit is None:
                 page = await read_whole(login, topic, choices)
             else:

@@ -63,7 +63,7 @@ class Cursor:
         progress = self.progress
         choices = self._choices
         if self._snapshots.is_wanted(progress):
-            await self._snapshots.rest(self.reader.topic, self.reader.partition)
+            await self._snapshots.remaining(self.reader.topic, self.reader.partition)
         if choices.until is not None and progress.end == NONE:
             progress.end = await self._find_end(choices.until)
         if self._passed_from is not None and progress.position is not None:
@@ -91,7 +91,7 @@ class Cursor:
     async def read(self, count_max: int, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
         """Returns the next wanted records. The cursor stays where it is until `move_to`."""
         if self.progress.snapshot_end != NONE:
-            span = await self._snapshots.rest(self.reader.topic, self.reader.partition)
+            span = await self._snapshots.remaining(self.reader.topic, self.reader.partition)
             if self._has_snapshot_gaps:
                 span = Span(span.entries, span.position, is_last=span.is_last)
             self._has_snapshot_gaps = True

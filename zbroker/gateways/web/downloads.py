@@ -28,7 +28,7 @@ class Downloads:
         self._page_requests = 0
 
     @contextlib.asynccontextmanager
-    async def page_turn(self, users_pages: asyncio.Semaphore) -> AsyncIterator[None]:
+    async def page_permit(self, users_pages: asyncio.Semaphore) -> AsyncIterator[None]:
         """Waits until a user may read a page. Raises `Overloaded` if too many requests wait."""
         if self._page_requests >= PAGE_REQUESTS_MAX:
             raise Overloaded(f"{PAGE_REQUESTS_MAX} requests for pages are waiting already; try again")

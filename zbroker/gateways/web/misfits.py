@@ -16,7 +16,7 @@ from zbroker.protocol.messages import Topic
 from zbroker.protocol.violation import Violation
 from zbroker.shared.schemas.checker import checker_of
 
-TURN_S = 0.02
+TIME_SLICE_S = 0.02
 """Seconds of checking before other requests get the thread."""
 UNEXPLAINED = Violation("", "the cause is not known, since the schema may have changed; send the record again")
 
@@ -35,15 +35,15 @@ async def explain(login: Login, name: str, values: list[bytes]) -> list[InvalidR
     topic = login.topics.get(name)
     errors: list[InvalidRecord] = []
 
-    def take_turn() -> None:
-        deadline = monotonic() + TURN_S
+    def check_some() -> None:
+        deadline = monotonic() + TIME_SLICE_S
         while len(errors) < len(values) and monotonic() < deadline:
             violation = _violation_of(topic, values[len(errors)])
             sentence = f"the record does not fit the schema of topic {name!r}: {violation}"
             errors.append(InvalidRecord(sentence, reason="schema", field=violation.field, cause=violation.cause))
 
     while len(errors) < len(values):
-        await aside(take_turn)
+        await aside(check_some)
     return errors
 
 

@@ -33,7 +33,7 @@ class Snapshots:
         """Returns whether a reader has yet to get last values from a partition."""
         return self._choices.last_values if progress.position is None else progress.snapshot_end != NONE
 
-    async def rest(self, topic: Topic, partition: int) -> Span:
+    async def remaining(self, topic: Topic, partition: int) -> Span:
         """Returns the last values that the reader lacks. The first call sets the positions and ends in the bookmark."""
         progress = self._choices.bookmark.partitions_of(topic)[partition]
         async with self._lock:

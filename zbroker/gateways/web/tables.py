@@ -57,7 +57,7 @@ class Table(CachedTable):
 
     async def write(self, key: bytes, value: bytes | None, conditions: Conditions) -> int:
         """Sets or deletes a key's value, and returns the new revision. Raises `Conflict` if a condition fails."""
-        async with self.turn():
+        async with self.locked():
             if conditions == (None, None):
                 return await self._client.run(self.writer.write(key, value, None))
             for _ in range(ATTEMPTS_MAX):

@@ -60,7 +60,7 @@ class DataFolder:
         """Creates the folder if it is missing, locks it, and reads or creates its identity.
 
         Args:
-            report: is told how a migration goes.
+            report: is called with a migration's progress.
             is_exposed: see `Identity.open`.
 
         Raises:

@@ -29,7 +29,7 @@ FORMAT = 2
 """The format of new and of migrated folders.
 
 The two releases before 0.2.0 both said 1. The second one's folders have the layout of format 2, and keep their number,
-so that this release can be undone. The first one's are told by `is_of_first_release`, and migrated.
+so that this release can be undone. The first one's are recognized by `is_of_first_release`, and migrated.
 """
 JOURNAL_FORMAT = 3
 """The format of a folder that has had a journal. Older releases would not replay it, and check only this number."""

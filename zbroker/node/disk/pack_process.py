@@ -41,7 +41,7 @@ class PackProcess:
 
     Args:
         yields: the child runs at a low priority. A process cannot raise its priority again.
-        on_failed: is told why the node encodes by itself.
+        on_failed: is called with the reason why the node encodes by itself.
     """
 
     def __init__(self, *, yields: bool, on_failed: Callable[[str], None]) -> None:

@@ -1,6 +1,6 @@
 """Who is connected to a socket now: libzmq tells of each connection that begins and ends.
 
-Owns the count, and that of the peers of a wrong kind. Has no thread of its own: what libzmq has told waits
+Owns the count, and that of the peers of a wrong kind. Has no thread of its own: what libzmq has reported waits
 until `count`, which is to be called now and then, also while nobody asks.
 """
 
@@ -31,7 +31,7 @@ class ConnectionCounter:
     their connection, so a connection counts as of a wrong type if no handshake at all has ended while it was open.
 
     Attributes:
-        addresses: those of the connections that `identify` was told of, by routing id.
+        addresses: those of the connections that `identify` was called for, by routing id.
         wrong_types: connections of such sockets, since its reader last reset it. With CURVE: those without it too.
         wrong_mechanisms: the same for those that use CURVE where this socket does not.
     """

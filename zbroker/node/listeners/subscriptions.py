@@ -176,7 +176,7 @@ class Subscriptions:
         elif self._subject_bytes > SUBJECT_BYTES_MAX and self._subject_bytes >= self._close_next_at:
             largest = max(self._subscribers.values(), key=lambda each: each.size)
             self._close(largest, f"all subjects count as more than {SUBJECT_BYTES_MAX >> 20} MiB, and it has the most")
-        # Entries of connections that are gone cannot be told from others. Forgetting a live one only costs idle pushes.
+        # Entries of connections that are gone look like all others. Forgetting a live one only costs idle pushes.
         if len(self._held) > 2 * self._total + 1000:
             for oldest in list(self._held)[: len(self._held) // 4]:
                 self._release(*oldest)

@@ -328,7 +328,7 @@ def _record(event: str, facts: dict[str, Any]) -> logging.LogRecord:
 def reporter(**common: Any) -> Callable[..., None]:
     """A `ReportEvent` for the broker that writes to the log. Every event gets the `common` facts too.
 
-    An event with `is_expected` is ordinary, or follows from what the log has told already, so it is only information.
+    An event with `is_expected` is ordinary, or follows from what the log has said already, so it is only information.
     """
 
     def report(event: str, /, **facts: Any) -> None:

@@ -141,7 +141,7 @@ class HttpServer:
         """
         Args:
             names: host names that are answered to, beside `localhost`, the machine's own and IP addresses.
-            report: is told of names that were refused, at most once a minute.
+            report: is called with the names that were refused, at most once a minute.
             more_metrics: those of the Kafka gateway and the MQTT server, in Prometheus's format.
 
         Raises:

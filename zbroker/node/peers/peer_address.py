@@ -18,8 +18,8 @@ class PeerAddress:
     """The addresses of one peer.
 
     >>> old, new = Address("10.0.0.2", 5550), Address("10.0.0.9", 5550)
-    >>> turns = PeerAddress(old)
-    >>> [str(turns.choose(new, now)) for now in (0, 400, 800, 1000, 1400)]
+    >>> peer = PeerAddress(old)
+    >>> [str(peer.choose(new, now)) for now in (0, 400, 800, 1000, 1400)]
     ['10.0.0.2:5550', '10.0.0.2:5550', '10.0.0.2:5550', '10.0.0.9:5550', '10.0.0.9:5550']
     """
 

@@ -78,13 +78,13 @@ def _add_missing(layout: Layout) -> None:
     for draft in drafts:
         if not draft.nodes:
             layout.add(draft, _next_leader(layout, draft))
-    turns = dict.fromkeys(layout.nodes, 0)
+    shifts = dict.fromkeys(layout.nodes, 0)
     ring = {node: position for position, node in enumerate(sorted(layout.nodes))}
     for draft in drafts:
         leader = draft.nodes[0]
         # The start moves on with each partition that a node leads, so that all other nodes follow it.
-        start = ring[leader] + 1 + turns[leader] % max(len(ring) - 1, 1)
-        turns[leader] += 1
+        start = ring[leader] + 1 + shifts[leader] % max(len(ring) - 1, 1)
+        shifts[leader] += 1
         while len(draft.nodes) < draft.topic.replicas:
             layout.add(draft, _next_follower(layout, draft, ring, start))
 

@@ -442,20 +442,20 @@ class SimulatedConsumer(SimulatedClient):
     def _take_ready(self) -> None:
         """Takes what is ready, as `Consumer.poll` does."""
         fetcher = self.fetcher
-        told: set[TopicPartition] = set()
+        failed: set[TopicPartition] = set()
         while fetcher.ready:
             item = fetcher.ready.popleft()
             reader = fetcher.partitions.get(item.tp)
             if item.batch is not None:
                 self._on_records(item.tp, item.batch, item.position)
             elif item.error is not None:
-                told.add(item.tp)
+                failed.add(item.tp)
                 self._on_error(item.tp, item.error)
             elif reader is not None:
                 self._moved(item.tp, item.position)
         fetcher.buffer.wants_room = False
-        if told:
-            fetcher.resume_after_errors(self.now, told)
+        if failed:
+            fetcher.resume_after_errors(self.now, failed)
             self.wake_soon()
 
     def _on_records(self, place: TopicPartition, batch: Any, position: int) -> None:

@@ -77,7 +77,7 @@ class SteadyRandom(random.Random):
 
 
 class Observer:
-    """Is told of everything that happens. Override the methods that you need; they do nothing by themselves."""
+    """Is called for everything that happens. Override the methods that you need; they do nothing by themselves."""
 
     def on_start(self, process: Process) -> None:
         """A process starts; its broker has not been called yet."""
@@ -606,8 +606,8 @@ class Process:
     def send(self, node: str, lane: PeerLane, frames: Sequence[Buffer]) -> None:
         """`PeerTransport.send`."""
         self.cluster.observer.on_peer_message(self, node, lane, frames)
-        turns = self._peer_addresses.get(node)
-        address = parse_address(node.partition("@")[2]) if turns is None else turns.current
+        peer = self._peer_addresses.get(node)
+        address = parse_address(node.partition("@")[2]) if peer is None else peer.current
         receiver = self.cluster.machine_at(address).name
         self.cluster.network.send(self.name, receiver, lane, frames, sum(map(len, frames)))
 
@@ -671,8 +671,8 @@ class Process:
 
     def report(self, event: str, /, **facts: Any) -> None:
         """Writes an event into the trace."""
-        told = " ".join(f"{name}={value}" for name, value in facts.items())
-        self.cluster.trace.note(self.name, f"reports {event} {told}")
+        text = " ".join(f"{name}={value}" for name, value in facts.items())
+        self.cluster.trace.note(self.name, f"reports {event} {text}")
 
 
 class SimulatedCluster:
@@ -720,7 +720,7 @@ class SimulatedCluster:
         self.observer = observer if observer is not None else Observer()
         self.push_loss = 0.0
         self.busy = 0
-        self.pack_tools = PackTools(rest_ms=0)
+        self.pack_tools = PackTools(swap_delay_ms=0)
         self.names = [f"n{number + 1}" for number in range(nodes)]
         self.voters = tuple(voters if voters is not None else self.names[:3])
         self.keys = bool(os.environ.get("ZBROKER_TEST_KEY")) if keys is None else keys

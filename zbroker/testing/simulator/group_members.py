@@ -74,7 +74,7 @@ class GroupDeliveries:
         """
         self.checks += 1
         what = f"{member.name} hands out {span.first} to {span.next - 1} of {place.topic}/{place.partition}"
-        if place not in member.owned_topic_ids or member.was_told_revoked(place):
+        if place not in member.owned_topic_ids or member.saw_revoked(place):
             raise InvariantViolated(f"group-safety: {what}, which it has given up")
         for other in [] if member.may_be_fenced else self.members:
             if other is not member and other.may_deliver(place, topic_id) and not other.may_be_fenced:
@@ -209,7 +209,7 @@ class SimulatedMember(FallibleClient):
             and self.now < membership.session_deadline
         )
 
-    def was_told_revoked(self, place: TopicPartition) -> bool:
+    def saw_revoked(self, place: TopicPartition) -> bool:
         """Whether the application was told that a partition is revoked, and has not got it back since."""
         heard = self._revoked.get(place)
         return heard is not None and heard is self.subscription.get(place)

@@ -63,8 +63,8 @@ class SimulatedWorker(FallibleClient):
 
     Attributes:
         attempts: all that it has begun.
-        told: all errors that its calls have raised. `errors`: those that ended it, which no fault explains.
-        on_attempt, on_outcome: are told when an attempt begins and ends.
+        raised: all errors that its calls have raised. `errors`: those that ended it, which no fault explains.
+        on_attempt, on_outcome: are called when an attempt begins and ends.
     """
 
     def __init__(
@@ -88,7 +88,7 @@ class SimulatedWorker(FallibleClient):
         """
         super().__init__(name, cluster)
         self.attempts: list[Attempt] = []
-        self.told: list[ZBrokerError] = []
+        self.raised: list[ZBrokerError] = []
         self.errors: list[ZBrokerError] = []
         self.is_leaving = False
         self.on_attempt: Callable[[Attempt], None] = lambda _attempt: None
@@ -179,7 +179,7 @@ class SimulatedWorker(FallibleClient):
         self._demand = None
         if error is not None and not self.is_leaving:
             self.cluster.trace.note(self.name, f"is told: {error}")
-            self.told.append(error)
+            self.raised.append(error)
             if self.loop.failure is not None:
                 self.errors.append(error)
                 self.stop()

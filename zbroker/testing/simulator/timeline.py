@@ -78,7 +78,7 @@ class Trace:
     """
 
     def __init__(self, timeline: Timeline, keep: int | None = 400) -> None:
-        self._notes: deque[tuple[int, str, str]] = deque(maxlen=keep)
+        self._entries: deque[tuple[int, str, str]] = deque(maxlen=keep)
         self._timeline = timeline
         self._digest = blake2b(digest_size=16)
         self._undigested: list[str] = []
@@ -86,7 +86,7 @@ class Trace:
     def note(self, who: str, what: str) -> None:
         """Adds a line: the node or client, and what it did or what happened to it."""
         now = self._timeline.now
-        self._notes.append((now, who, what))
+        self._entries.append((now, who, what))
         undigested = self._undigested
         undigested.append(f"{now} {who} {what}")
         if len(undigested) >= DIGESTED_AT_ONCE:
@@ -99,7 +99,7 @@ class Trace:
     @property
     def lines(self) -> list[str]:
         """The last lines, with times in seconds."""
-        return [f"{at / SECOND:11.6f} {who:<8} {what}" for at, who, what in self._notes]
+        return [f"{at / SECOND:11.6f} {who:<8} {what}" for at, who, what in self._entries]
 
     @property
     def digest(self) -> str:

@@ -20,7 +20,7 @@ from zbroker.testing.simulator.disk import PowerLost
 BATCHES = 39
 """So many batches with a value of one byte fill a segment."""
 SETTINGS = replace(SMALL, segment_size=BATCHES * len(World(None).make(size=1)[0]))
-TOOLS = PackTools(pack_bytes=2000, rest_ms=0)
+TOOLS = PackTools(pack_bytes=2000, swap_delay_ms=0)
 
 
 @pytest.fixture(autouse=True)
@@ -339,16 +339,16 @@ def test_the_exchange_waits_until_the_journal_has_no_entry_of_the_log():
 # The rest ---
 
 
-def with_resting(count, seed=0):
+def with_delayed(count, seed=0):
     world = with_sealed(count, seed)
-    world.log.packer.tools = replace(TOOLS, rest_ms=packer.REST_MS)
+    world.log.packer.tools = replace(TOOLS, swap_delay_ms=packer.SWAP_DELAY_MS)
     pack_all(world)
     assert len(world.names(".pack.tmp")) == count
     return world
 
 
 def test_all_files_rest_at_the_same_time_for_five_minutes():
-    world = with_resting(3)
+    world = with_delayed(3)
     world.tick(299_999)
     pack_all(world)
     assert packed(world) == []
@@ -360,14 +360,14 @@ def test_all_files_rest_at_the_same_time_for_five_minutes():
 
 
 def test_a_hurry_ends_the_rest():
-    world = with_resting(2)
+    world = with_delayed(2)
     world.log.packer.hurries = True
     pack_all(world)
     assert packed(world) == [0, 1]
 
 
 def test_a_segment_without_room_ends_the_rest_of_the_others():
-    world = with_resting(1)
+    world = with_delayed(1)
     world.fill(BATCHES, size=1)
     fail_at(world, "write", ".pack.tmp", errno.ENOSPC)
     pack_all(world)
@@ -383,7 +383,7 @@ def test_a_segment_without_room_ends_the_rest_of_the_others():
     ],
 )
 def test_a_resting_file_goes_if_its_segment_may_change(change, left):
-    world = with_resting(2)
+    world = with_delayed(2)
     change(world.log)
     world.run()
     assert len(world.names(".pack.tmp")) == left
@@ -391,7 +391,7 @@ def test_a_resting_file_goes_if_its_segment_may_change(change, left):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_a_log_closes_only_when_its_resting_files_are_gone(seed):
-    world = with_resting(3, seed)
+    world = with_delayed(3, seed)
     world.storage._rng = world.rng
     world.log.close()
     while not any(isinstance(event, LogClosed) for event in world.events):
@@ -402,8 +402,8 @@ def test_a_log_closes_only_when_its_resting_files_are_gone(seed):
 def test_a_card_that_loses_any_part_of_an_exchange_loses_no_record():
     left = set()
     for seed in range(40):
-        world = with_resting(1, seed)
-        world.tick(packer.REST_MS)
+        world = with_delayed(1, seed)
+        world.tick(packer.SWAP_DELAY_MS)
         world.disk.lies = True
         pack_all(world)
         world.disk.lose_power()
@@ -470,7 +470,7 @@ def test_old_segments_that_do_not_shrink_are_read_one_a_second_unless_the_disk_i
 
 
 def test_only_the_urgent_log_skips_the_rest():
-    calm, urgent = with_resting(1), with_resting(1)
+    calm, urgent = with_delayed(1), with_delayed(1)
     urgent.log.packer.is_urgent = True
     partitions = [FakePartition(log=each.log, state="open", high_watermark=BATCHES) for each in (calm, urgent)]
     scheduler = PackScheduler(lambda: None)

@@ -10,8 +10,8 @@ state    on                                       next     effect
 asked    an answer that another try can better    asked    asked again after `RETRY_MS`
 asked    any other answer                         answered waits for the metadata
 asked    another controller, or `RETRY_MS` passed asked    asked again; silence doubles that time, up to a limit
-asked    its time is up                           done     told that the outcome is unknown
-answered the metadata are applied so far          done     told the result, or the refusal
+asked    its time is up                           done     the caller hears that the outcome is unknown
+answered the metadata are applied so far          done     the caller gets the result, or the refusal
 answered they are not after `APPLY_TIMEOUT_MS`    asked    asked again: no controller can have meant that answer
 ======== ======================================== ======== ========================================================
 
@@ -241,7 +241,7 @@ class ControllerChannel:
 
 
 def _to_reply(number: int, result: ControllerResult) -> ForwardedReply:
-    """An answer as another node is told it."""
+    """An answer in the form in which it is sent to another node."""
     reply = ForwardedReply(number=number, applied_below=result.end, result=result.values)
     error = result.error
     if error is not None:

@@ -609,7 +609,7 @@ class ControllerService:
 
 
 def _result(draft: ClusterState, request: ControllerRequest, records: Sequence[MetadataRecord]) -> dict[str, Any]:
-    """What the node that asked is told besides the metadata."""
+    """What the reply to the asking node has besides the metadata."""
     match records:
         case [ProducerIdsAllocated(first=first, count=count)]:
             return {"first": first, "count": count}

@@ -21,7 +21,7 @@ DUPLICATE_AFTER_MS = 4000
 HEARD_MS = 2000
 """How recently the rightful node must have been heard by then."""
 NOTIFY_MS = 500
-"""How often the duplicate is told."""
+"""How often the duplicate is notified."""
 FORGET_AFTER_MS = 60_000
 """How long it is remembered after its last message."""
 
@@ -33,7 +33,7 @@ class DuplicateNode(msgspec.Struct):
         address: the address in its handshake.
         rightful_address: where the node is whose name it is.
         copied: both run on the same data folder, of which one is a copy.
-        since, heard_at, notified_at: its first and last handshake, and when it was last told; ms, monotonic.
+        since, heard_at, notified_at: its first and last handshake, and when it was last notified; ms, monotonic.
         are_both_alive: both are there.
     """
 

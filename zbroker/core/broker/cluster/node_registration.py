@@ -189,7 +189,7 @@ class NodeRegistration:
         """This node leads and keeps nothing any more; from now on copies that were made before are old ones.
 
         Args:
-            timeout: ms after which `done` is told whatever has come of it.
+            timeout: ms after which `done` is called, whatever the outcome.
         """
         self._now = now
         self._deregistration = (now + timeout, done)

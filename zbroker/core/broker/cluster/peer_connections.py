@@ -143,7 +143,7 @@ class PeerConnections:
     ) -> None:
         """
         Args:
-            on_linked: told a peer's name when it is linked, or has a new incarnation.
+            on_linked: called with a peer's name when it is linked, or has a new incarnation.
             identity: what is known of this node's disk and name, and of other disks; asked once this is open.
             wall: returns the wall time at a monotonic time.
         """

@@ -87,7 +87,7 @@ READ_BYTES = 64 << 10
 BATCH_BYTES = 256 << 10
 """Bytes of records that one batch has at most; a decision with more becomes several batches, in order."""
 COMMIT_TIMEOUT_MS = 10_000
-"""How long an answer waits for what it rests on to be committed."""
+"""How long an answer waits for what it depends on to be committed."""
 
 Requester = Any
 """Where a reply goes. Its type is the state machine's choice."""
@@ -239,7 +239,7 @@ class ReplicatedState:
     # Answers ---
 
     def _respond_committed(self) -> None:
-        """Gives every answer that rests on what is committed by now."""
+        """Gives every answer that depends on what is committed by now."""
         while self._delayed and self._leader is not None and self._delayed[0].end <= self._leader.high_watermark:
             delayed = self._delayed.popleft()
             if delayed.appended:

@@ -8,7 +8,7 @@ A disk must not stay full for want of that answer. So a full log does not wait w
 waits while the metadata log is full, because the node needs the room to apply any answer.
 
 One log is compacted at a time, the dirtiest first, because a compaction takes memory for its keys. Only one that
-waits for its replica's turn in an erasure lets the next begin.
+waits for its replica's time slot in an erasure lets the next begin.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 from zbroker.core.broker.cluster.controller_channel import ControllerChannel
 from zbroker.core.broker.cluster.controller_service import ControllerResult
-from zbroker.core.broker.partitions.group_floors import GroupFloors
 from zbroker.core.broker.partitions.partition import Partition
 from zbroker.core.broker.partitions.retention_floors import RetentionFloors
+from zbroker.core.broker.partitions.unread_tombstones import UnreadTombstones
 from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.protocol.peer_messages import ReadIndex
 
@@ -41,12 +41,12 @@ class CleanupScheduler:
         quorum: MetadataQuorum,
         controller_channel: ControllerChannel,
         floors: RetentionFloors,
-        group_floors: GroupFloors,
+        unread_tombstones: UnreadTombstones,
     ) -> None:
         self._quorum = quorum
         self._controller_channel = controller_channel
         self._floors = floors
-        self._group_floors = group_floors
+        self._unread_tombstones = unread_tombstones
         self._is_asking = False
         self._deletions: dict[Partition, int] = {}
         """The offsets below which logs have records to delete, for the next question."""
@@ -61,7 +61,7 @@ class CleanupScheduler:
                 self._delete(partition, start)
             elif start:
                 self._deletions[partition] = start
-        self._group_floors.on_second(partitions, now)
+        self._unread_tombstones.on_second(partitions, now)
         compaction = self._next_compaction(partitions)
         if compaction is not None and self._cannot_wait(compaction.partition, has_controller):
             self._compact(compaction)
@@ -87,7 +87,7 @@ class CleanupScheduler:
     def forget(self, partition: Partition) -> None:
         """Drops what is noted of a partition that is gone."""
         self._deletions.pop(partition, None)
-        self._group_floors.forget(partition)
+        self._unread_tombstones.forget(partition)
 
     def _remove(self, deletions: dict[Partition, int], compaction: _Compaction | None) -> None:
         for partition, start in deletions.items():
@@ -109,7 +109,7 @@ class CleanupScheduler:
         if self._compacting is None:
             return False
         cleaner = self._compacting.log.cleaner
-        return cleaner.is_running and not cleaner.is_waiting_for_turn
+        return cleaner.is_running and not cleaner.is_waiting_for_slot
 
     def _next_compaction(self, partitions: Iterable[Partition]) -> _Compaction | None:
         if self._is_compacting:
@@ -134,7 +134,7 @@ class CleanupScheduler:
 
     def _tombstones_below(self, partition: Partition) -> int:
         """Returns the offset from which followers or groups still need a partition's tombstones."""
-        return min(partition.replica.everyone_has_below, self._group_floors.floor_of(partition))
+        return min(partition.replica.everyone_has_below, self._unread_tombstones.kept_from(partition))
 
     def _cleanable_ratio(self, compaction: _Compaction) -> float:
         """Returns how urgent a compaction is; 0 if it is not due."""

@@ -1,10 +1,13 @@
-"""When a node's replicas remove the bytes of erased records, and what the node tells of that.
+"""Schedules the removal of erased records from a node's disk, and reports to the other nodes which erasures are done.
 
-One segment is rewritten at a time. The new files wait beside the old ones for the replica's turn, and take at most a
-quarter of the free space together.
+Each log's `Eraser` knows the steps; this module decides when it may take them. One segment is rewritten at a time on
+the node. The new files wait beside the old ones until they are *swapped* in, and take at most a quarter of the free
+space together.
 
-Turns follow from the cluster's run time, so they need no message. Each replica of a partition has one rest's length for
-its swaps, and then nobody has for as long. So a card has stored a swap before the next replica makes its own.
+A cheap SD card confirms a flush before it has done it, so a power cut soon after a swap can lose the segment. That must
+not happen on all replicas at once. So each replica of a partition has a *time slot* of `swap_delay_ms` for its swaps,
+and then nobody has one for as long. With three replicas and five minutes, they swap in the minutes 0 to 5, 10 to 15 and
+20 to 25 of each half hour. The slots follow from the cluster's run time, so they need no message.
 """
 
 from __future__ import annotations
@@ -24,22 +27,24 @@ from zbroker.core.metadata.state import PartitionState, TopicState
 from zbroker.protocol.erasures import last_erasure_id
 from zbroker.shared.topics import QUEUES_TOPIC
 
-TURN_MIN_MS = 1500
-"""A turn outlasts the time between two calls of `on_second`."""
+SLOT_MIN_MS = 1500
+"""A time slot outlasts the time between two calls of `on_second`."""
 WAITING_SHARE = 4
 WAITING_PLAIN_BYTES_MAX = 8 << 30
 """The indexes of waiting files are in memory."""
 PATIENCE_MS = 60_000
-"""How long a replica may make no progress, beyond its rests and a round of turns."""
+"""How long a replica may make no progress, beyond its delays and a round of time slots."""
 
 
-def has_turn(node: str, state: PartitionState, run_time: int, rest_ms: int) -> bool:
-    """Returns whether a node may replace segments of a partition now. Nobody may during a move, which changes turns."""
+def has_slot(node: str, state: PartitionState, run_time: int, swap_delay_ms: int) -> bool:
+    """Returns whether a node may replace segments of a partition now. Nobody may during a move, which changes slots."""
     if state.target is not None or node not in state.replicas:
         return False
-    if len(state.replicas) == 1 or not rest_ms:
+    if len(state.replicas) == 1 or not swap_delay_ms:
         return True
-    return run_time // max(rest_ms, TURN_MIN_MS) % (2 * len(state.replicas)) == 2 * sorted(state.replicas).index(node)
+    return run_time // max(swap_delay_ms, SLOT_MIN_MS) % (2 * len(state.replicas)) == 2 * sorted(state.replicas).index(
+        node
+    )
 
 
 class _Progress(NamedTuple):
@@ -69,7 +74,7 @@ class EraseScheduler:
 
     def __init__(
         self, node: str, quorum: MetadataQuorum, peers: PeerConnections, journal: Journal, *,
-        free_bytes: Callable[[], int | None], rest_ms: int,
+        free_bytes: Callable[[], int | None], swap_delay_ms: int,
     ) -> None:  # fmt: skip
         self.copied: Callable[[], set[str]] = set
         self._node = node
@@ -77,7 +82,7 @@ class EraseScheduler:
         self._peers = peers
         self._journal = journal
         self._free_bytes = free_bytes
-        self._rest_ms = rest_ms
+        self._swap_delay_ms = swap_delay_ms
         self._has_controller = False
         self._pending: dict[Partition, _Progress] = {}
         self._rewriting: Partition | None = None
@@ -102,7 +107,7 @@ class EraseScheduler:
                 self._erased_topics[topic.topic_id] = self._unswept[topic.topic_id] = None
 
     def on_topic_deleted(self, topic_id: str) -> None:
-        """Drops what is noted of a topic."""
+        """Forgets a topic."""
         self._seen.pop(topic_id, None)
         self._erased_topics.pop(topic_id, None)
 
@@ -112,7 +117,7 @@ class EraseScheduler:
         if eraser.pending and not partition.log.end_offset:
             state = self._state_of(partition)
             if state and state.leader and state.leader != self._node and state.epoch == partition.replica.epoch:
-                eraser.on_leader_knows((self._told_by(state.leader) or {}).get(partition.topic_id, ""))
+                eraser.on_leader_knows((self._erased_by(state.leader) or {}).get(partition.topic_id, ""))
         if eraser.pending and partition not in self._pending:
             self._pending[partition] = _Progress(eraser.progress, now)
 
@@ -168,8 +173,8 @@ class EraseScheduler:
             run_time = self._quorum.cluster_clock.run_time
             given = Conditions(
                 now, partition.high_watermark, is_in_sync=self._node in state.isr, may_rewrite=self._may_rewrite(),
-                has_turn=self._has_controller and has_turn(self._node, state, run_time, self._rest_ms),
-                rest_ms=self._rest_ms,
+                has_slot=self._has_controller and has_slot(self._node, state, run_time, self._swap_delay_ms),
+                swap_delay_ms=self._swap_delay_ms,
             )  # fmt: skip
             eraser.advance(given, self._journal)
             if not partition.log.is_idle:
@@ -211,7 +216,7 @@ class EraseScheduler:
             self._journal.submit(RemoveTails(owner=cut_off.FOLDER, lane="compaction", folders=folders))
         self._unswept.clear()
 
-    # What is told ---
+    # What is reported ---
 
     def erasing_nodes(self, topic: TopicState) -> tuple[str, ...]:
         """Returns a topic's nodes that are not known to have finished its last erasure."""
@@ -219,7 +224,7 @@ class EraseScheduler:
             return ()
         last = last_erasure_id(topic.erasures)
         nodes = {node for partition in topic.partitions for node in partition.replicas} | self._copying_nodes(topic)
-        return tuple(node for node in sorted(nodes) if (self._told_by(node) or {}).get(topic.topic_id) != last)
+        return tuple(node for node in sorted(nodes) if (self._erased_by(node) or {}).get(topic.topic_id) != last)
 
     def _copying_nodes(self, topic: TopicState) -> set[str]:
         """Returns the nodes that may have a queue's copies of a topic's records.
@@ -236,15 +241,15 @@ class EraseScheduler:
                 nodes.update(shards.partitions[partition_of(queue.name, len(shards.partitions))].replicas)
         return nodes
 
-    def _told_by(self, node: str) -> Mapping[str, str] | None:
-        """Returns `Handshake.erased` as a node has last told it, even if it has died; None if it was never heard."""
+    def _erased_by(self, node: str) -> Mapping[str, str] | None:
+        """Returns `Handshake.erased` as a node has last sent it, even if it has died; None if it was never heard."""
         if node == self._node:
             return self._peers.erased
         peer = self._peers.by_name.get(node)
         return None if peer is None or peer.handshake is None else peer.handshake.erased
 
     def _patience_ms(self, replicas: int) -> int:
-        return (2 * replicas + 2) * max(self._rest_ms, TURN_MIN_MS) + PATIENCE_MS
+        return (2 * replicas + 2) * max(self._swap_delay_ms, SLOT_MIN_MS) + PATIENCE_MS
 
     def overdue(self, now: int) -> Iterator[tuple[str, str, str]]:
         """Yields the topic, the node and the cause for this node's and dead nodes' replicas that are overdue."""
@@ -260,7 +265,7 @@ class EraseScheduler:
             seen = self._seen[topic.topic_id]
             if now >= seen.at + self._patience_ms(topic.settings.replicas):
                 for node in self.erasing_nodes(topic):
-                    if not cluster.is_up(node) and (seen.is_new or self._told_by(node)):
+                    if not cluster.is_up(node) and (seen.is_new or self._erased_by(node)):
                         yield topic.name, node, "the node is down"
 
     def _wait_of(self, partition: Partition, state: PartitionState) -> str:

@@ -1,8 +1,8 @@
-"""Which of a node's logs packs a segment next. One segment is packed at a time, and the logs take turns.
+"""Chooses which of a node's logs packs a segment next. One segment is packed at a time, and the logs take turns.
 
-Packing is urgent for a log whose copy waits for it, and for a log whose disk is nearly full. Such a log goes first, and
-its packed files do not rest. Meanwhile the encoder does not yield the processor. Packing removes no record, so it never
-waits for the controller.
+Packing is urgent for a log that is being copied or restored and waits for it, and for a log whose disk is nearly full.
+Such a log goes first, and its packed files replace the plain ones without the usual delay. Meanwhile the encoder does
+not yield the processor. Packing removes no record, so unlike retention it never waits for the controller.
 
 A start may find thousands of old segments that do not shrink. Unless packing is urgent, it reads one of them a second.
 """

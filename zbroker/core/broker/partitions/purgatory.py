@@ -1,7 +1,7 @@
 """Requests that wait at one partition: producers until their batches are as safe as they asked, fetches for a record,
 and a transaction's first batches for its coordinator.
 
-Owns their order and their deadlines. Never decides what is safe: it is told offsets.
+Owns their order and their deadlines. Never decides what is safe: the partition passes it the offsets.
 """
 
 from __future__ import annotations

@@ -1,17 +1,19 @@
-"""Which of the partitions that a node keeps are told the time, and when: at a cost that follows what is busy.
+"""Chooses which of a node's partitions get a *tick*, the regular call in which a partition looks at its timers.
 
-======== ============================================== ============================================================
-state    a partition is told the time                   while
-======== ============================================== ============================================================
-awake    about every 100 ms, and every second           something is under way in it
-calming  when it is due, and every second               it has come to rest, and has still to tell or to count
-at rest  when it is due; and every second `IDLE_CHECKED_MAX`   nothing happens in it but that records grow old
-         of them in turn
-======== ============================================== ============================================================
+A node may keep thousands of partitions, of which few are busy. Ticking only those keeps the cost low.
+
+======== ================================================= =======================================================
+state    a partition gets a tick                           while
+======== ================================================= =======================================================
+awake    about every 100 ms, and every second              something is under way in it
+settling when it is due, and every second                  it is idle, but still has something to report or count
+idle     when it is due; and each second, the next         nothing happens in it, except that records grow old
+         `IDLE_CHECKED_MAX` of all partitions get one
+======== ================================================= =======================================================
 
 Records alone do not wake a follower or an only replica that has just had some (`Partition.is_flowing`).
 
-Owns each partition's state, and the order of what is due. Never decides whether a partition is at rest.
+Owns each partition's state, and the order of what is due. The partition itself decides whether it is idle.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from heapq import heappop, heappush
 from zbroker.core.broker.partitions.partition import Partition
 
 IDLE_CHECKED_MAX = 256
-"""Partitions at rest that are looked at every second."""
+"""Idle partitions that are looked at every second."""
 
 
 class TickScheduler:
@@ -43,7 +45,7 @@ class TickScheduler:
         """The earliest of those times by folder: each partition stands in the heap once, as a rule."""
 
     def wake(self, partition: Partition) -> None:
-        """A partition was at rest, and something happens to it."""
+        """A partition was idle, and something happens to it."""
         self.awake[partition] = None
 
     def suspend(self, partition: Partition) -> None:

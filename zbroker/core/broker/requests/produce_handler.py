@@ -45,7 +45,7 @@ from zbroker.protocol.packs import may_pack
 from zbroker.protocol.timestamps import check_timestamp_max
 from zbroker.protocol.unreadable import VOID
 
-EPOCHS_TOLD = 16
+EPOCHS_IN_ERROR = 16
 """How many leader epochs a refused producer gets, with their first offsets. They show whether its records were lost."""
 
 
@@ -115,7 +115,7 @@ def _is_next_in_sequence(
             _check_not_open(partition, header.producer_id)
     except ZBrokerError as error:
         if isinstance(error, OutOfOrderSequence | UnknownProducer):
-            error.details.update(epochs=partition.log.epochs.entries[-EPOCHS_TOLD:])
+            error.details.update(epochs=partition.log.epochs.entries[-EPOCHS_IN_ERROR:])
         # To a producer it means that an earlier batch is not there, and it may send that once more.
         partition.refuse_as_leader(partial(intake.request_channel.reply, to), error)
         return False

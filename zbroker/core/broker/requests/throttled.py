@@ -75,8 +75,10 @@ def add_work(
         start(to)
         return
     request.max_bytes = min(request.max_bytes, max(bucket.rate // CHUNKS_A_SECOND, REQUEST_BYTES))
-    turn = Request(REQUEST_BYTES, 0, now + WORK_WAIT_MS, partial(start, replace(to, screen=count)), start_without_jobs)
-    bucket.add((to.client, request.queue, request.worker_id), turn, now)
+    waiting = Request(
+        REQUEST_BYTES, 0, now + WORK_WAIT_MS, partial(start, replace(to, screen=count)), start_without_jobs
+    )
+    bucket.add((to.client, request.queue, request.worker_id), waiting, now)
 
 
 def as_slowed(to: RequestContext) -> RequestContext:

@@ -7,10 +7,10 @@ began. Each call of `advance` derives the next step from the log's state:
    still copy them from a leader that has not heard of the erasure.
 2. It rolls the active segment, and has a checkpoint name the segments as sealed.
 3. It searches each segment, and rewrites those with an erased record. In a compacted topic, a compaction does that.
-4. A new file rests, as a packed file does, and replaces its segment in this replica's turn. So cards that lose
-   confirmed writes cannot lose a segment on all replicas.
+4. A new file waits for `swap_delay_ms`, and then replaces its segment in this replica's time slot, during which no
+   other replica does so. So SD cards that lose confirmed writes cannot lose a segment on all replicas.
 5. It has the journal removed, and then the log's tails in `cut-off`.
-6. It rests, so that none of this can be lost, and saves `erased`.
+6. It waits for `swap_delay_ms` again, so that none of this can be lost, and saves the file `erased`.
 
 A truncation ends the pass. A segment with damage stays as it is, and keeps the pass from ending until it is repaired or
 deleted. So does a kept tail.
@@ -69,17 +69,17 @@ class Conditions(NamedTuple):
 
     Attributes:
         is_in_sync: the metadata have this replica in the ISR.
-        has_turn: no other replica replaces a segment now.
+        has_slot: it is this replica's time slot, so no other replica replaces a segment now.
         may_rewrite: the node has the time and the room for another rewrite.
-        rest_ms: a card has done a confirmed flush after so long.
+        swap_delay_ms: a card has done a confirmed flush after so long.
     """
 
     now: int
     high_watermark: int
     is_in_sync: bool
-    has_turn: bool
+    has_slot: bool
     may_rewrite: bool
-    rest_ms: int
+    swap_delay_ms: int
 
 
 class _Waiting(NamedTuple):
@@ -115,7 +115,7 @@ class Eraser:
         last: the rule of the last of them that reaches the partition.
         pending: the erasures whose records the log may still have.
         progress: grows with each step that gets a pass nearer to its end.
-        obstacle: what has kept the last `advance` from going on, other than a turn or a rest; else empty.
+        obstacle: what has kept the last `advance` from going on, other than a time slot or a delay; else empty.
         wants_rewrite: the last `advance` would have begun a rewrite, if it had been allowed to.
         swap_end: a file waits for `make_swap`, and reads below this offset must end first; else 0.
     """
@@ -226,7 +226,7 @@ class Eraser:
         """Takes the next steps that are possible."""
         log = self._log
         self.wants_rewrite = False
-        self._wait_for_turn(given)
+        self._wait_for_slot(given)
         if log.state != "open" or log.is_truncating or not self.pending:
             return
         if log.full:
@@ -243,13 +243,13 @@ class Eraser:
         elif self._has_sealed(end, given.high_watermark) and self._has_cleaned(work, end, given):
             self._finish(work, end, given, journal)
 
-    def _wait_for_turn(self, given: Conditions) -> None:
-        """Keeps all swaps within this replica's turn, also those that slow reads or other requests have held up.
+    def _wait_for_slot(self, given: Conditions) -> None:
+        """Keeps all swaps within this replica's time slot, also those that slow reads or other requests have held up.
 
         That includes ordinary compactions, which the roll makes due on all replicas at once. A full log needs them.
         """
-        self._cleaner.hold(is_held=bool(self.pending) and not (given.has_turn or self._log.full))
-        if not given.has_turn:
+        self._cleaner.hold(is_held=bool(self.pending) and not (given.has_slot or self._log.full))
+        if not given.has_slot:
             self._withdraw_swap()
 
     def _withdraw_swap(self) -> None:
@@ -317,7 +317,7 @@ class Eraser:
             cleaner.force_below(end)
         if merge_ranges(self._log.damaged, 0, end):
             self.obstacle = "its log has damage"
-        elif cleaner.is_running and not cleaner.is_waiting_for_turn:
+        elif cleaner.is_running and not cleaner.is_waiting_for_slot:
             self.progress += 1
         return not cleaner.forced_below
 
@@ -335,7 +335,7 @@ class Eraser:
         oldest = next(iter(self._waiting.values()), None)
         if oldest is None or self._swap is not None or self.swap_end:
             return
-        if given.has_turn and given.now >= oldest.since + given.rest_ms:
+        if given.has_slot and given.now >= oldest.since + given.swap_delay_ms:
             self.swap_end = oldest.rewritten.segment.end_offset
             self._log.proceed()
 
@@ -361,7 +361,7 @@ class Eraser:
             return
         if work.swept_at is None:
             self._submit(RemoveTails(owner=log.folder, lane="compaction", folders=[log.folder]))
-        elif given.now >= work.swept_at + given.rest_ms:
+        elif given.now >= work.swept_at + given.swap_delay_ms:
             below = max(self._erased.below, *(rule.end for rule in work.rules if not rule.is_compaction), end)
             erased = Erased(work.rules[-1].id, below, max(self._erased.reached, end))
             if self._checkpointer.has_files:

@@ -7,8 +7,8 @@ idle       `start`                                          encoding
 encoding   enough slices for a write, or the last slice     writing
 encoding   damage, or the bytes do not shrink by half       discarding
 writing    more slices follow                               encoding
-writing    the file is finished                             resting
-resting    `start`, after the rest or in a hurry            ready
+writing    the file is finished                             delayed
+delayed    `start`, after the delay or in a hurry           ready
 ready      a checkpoint names the segment as sealed         exchanging
 exchanging the files are exchanged                          idle
 any        an error, or `abort`; a write or exchange ends   discarding
@@ -20,7 +20,8 @@ Packs have no flush marks, by which recovery tells damage from a torn write. So 
 behind which recovery begins.
 
 A cheap SD card confirms flushes that it has not done yet, and all replicas pack a segment at about the same time. So a
-finished file rests before it replaces the only other form of its records. Other segments are packed meanwhile.
+finished file waits for `SWAP_DELAY_MS` before it replaces the only other form of its records. Other segments are packed
+meanwhile.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ segment of large batches costs one read and no write."""
 RETRY_MS = 1000
 """The pause after a first error. It doubles with each further error, because every try wears the disk."""
 FULL_DISK_RETRY_MAX_MS = 60_000
-REST_MS = 300_000
+SWAP_DELAY_MS = 300_000
 LOOKS_A_CHECKPOINT = 100
 """So many sealed segments that had to be read after a start are worth a checkpoint, which spares the next start."""
 
@@ -62,14 +63,14 @@ class PackTools(msgspec.Struct, frozen=True):
         encode_urgently: encodes a slice that something waits for.
         raise_format: see `WritePacked`.
         pack_bytes: see `encoder.PACK_TARGET_BYTES`. Simulations lower it.
-        rest_ms: how long a finished file waits for its exchange. Tests and benchmarks lower it.
+        swap_delay_ms: how long a finished file waits for its exchange. Tests and benchmarks lower it.
     """
 
     encode: Encode = encode_slice
     encode_urgently: Encode = encode_slice
     raise_format: Callable[[], None] = lambda: None
     pack_bytes: int = PACK_TARGET_BYTES
-    rest_ms: int = REST_MS
+    swap_delay_ms: int = SWAP_DELAY_MS
 
 
 class _Retry(NamedTuple):
@@ -84,7 +85,7 @@ class _Job(msgspec.Struct):
 
     Attributes:
         slices: those that are not written yet.
-        request: the outstanding request; None while the file rests, or is ready for the exchange.
+        request: the outstanding request; None while the file is delayed, or is ready for the exchange.
         packed_size: the size of the finished file; 0 before.
     """
 
@@ -95,7 +96,7 @@ class _Job(msgspec.Struct):
     request: StorageRequest | None = None
     has_file: bool = False
     packed_size: int = 0
-    rests_until: int = 0
+    delayed_until: int = 0
     is_aborted: bool = False
 
 
@@ -106,7 +107,7 @@ class Packer:
         tools: None for a log that is never packed, such as the metadata log.
         is_urgent: a copy or a restore waits until this log's backlog is packed.
         hurries: something on this node waits for packing, so the next slices are encoded urgently. At `start`, it
-            is this log that cannot wait, so no file rests.
+            is this log that cannot wait, so no file is delayed.
         is_ready: a finished file waits for `make_exchange`. The log asks after every write, so this is no property.
         has_looked_in_vain: the last segment was there at the start, and does not shrink. Thousands may follow.
         saved_bytes: by how much the packed segments are smaller than their plain forms.
@@ -124,10 +125,10 @@ class Packer:
         self._job: _Job | None = None
         self._waiting: list[Segment] = []
         """The sealed segments that are neither packed nor known to stay plain, in order."""
-        self._resting: dict[int, _Job] = {}
+        self._delayed: dict[int, _Job] = {}
         """The finished jobs by base offset, the oldest first. Their segments are still waiting."""
         self._discards = 0
-        """How many requests to discard a resting file are outstanding."""
+        """How many requests to discard a delayed file are outstanding."""
         self._damaged: set[int] = set()
         """The segments that stay plain until the next start, by base offset."""
         self._held: set[int] = set()
@@ -212,19 +213,19 @@ class Packer:
         return self._discards > 0 or (job is not None and isinstance(job.request, WritePacked | DiscardPacked))
 
     def start(self, high_watermark: int, now: int) -> bool:
-        """Begins to exchange a rested file, or else to pack a segment. Returns False if neither is possible now.
+        """Begins to exchange a delayed file, or else to pack a segment. Returns False if neither is possible now.
 
         The newest segment goes first, because it stays longest. If the disk is full, the smallest does.
         """
         log = self._log
         if self.is_running or log.state != "open" or log.is_truncating:
             return False
-        if self._end_rest(now):
+        if self._end_delay(now):
             return True
         if now < self._full_disk_retry.at:
             return False
         packable = self._iter_packable(log.start_offset, high_watermark)
-        unbegun = (each for each in packable if each.base_offset not in self._resting)
+        unbegun = (each for each in packable if each.base_offset not in self._delayed)
         due = (each for each in unbegun if now >= self._retries.get(each.base_offset, _Retry()).at)
         segment = min(due, key=lambda each: each.size, default=None) if self._full_disk_retry.at else next(due, None)
         if segment is None or self.tools is None:
@@ -234,12 +235,12 @@ class Packer:
         self._encode(self._job)
         return True
 
-    def _end_rest(self, now: int) -> bool:
-        """Makes the oldest resting file ready, if its rest is over or its room is needed. Returns whether it did."""
-        job = next(iter(self._resting.values()), None)
-        if job is None or not (now >= job.rests_until or self.hurries or self._full_disk_retry.at):
+    def _end_delay(self, now: int) -> bool:
+        """Makes the oldest delayed file ready, if its delay is over or its room is needed. Returns whether it did."""
+        job = next(iter(self._delayed.values()), None)
+        if job is None or not (now >= job.delayed_until or self.hurries or self._full_disk_retry.at):
             return False
-        self._job = self._resting.pop(job.segment.base_offset)
+        self._job = self._delayed.pop(job.segment.base_offset)
         self.is_ready = True
         self._log.proceed()
         return True
@@ -274,7 +275,7 @@ class Packer:
         if self._job is not None and self._job.segment.base_offset == base:
             return False
         self._held.add(base)
-        self._abort_segments(base.__eq__)  # a resting file would bring the erased records back
+        self._abort_segments(base.__eq__)  # a delayed file would bring the erased records back
         return True
 
     def release(self, base: int) -> None:
@@ -282,9 +283,9 @@ class Packer:
         self._held.discard(base)
 
     def _abort_segments(self, is_chosen: Callable[[int], bool]) -> None:
-        for base in list(filter(is_chosen, self._resting)):
+        for base in list(filter(is_chosen, self._delayed)):
             self._discards += 1
-            self._log.submit(self._make_discard(self._resting.pop(base)))
+            self._log.submit(self._make_discard(self._delayed.pop(base)))
         job = self._job
         if job is not None and is_chosen(job.segment.base_offset):
             job.is_aborted = True
@@ -293,7 +294,7 @@ class Packer:
 
     def on_log_failed(self) -> None:
         """Forgets all jobs. The next start removes their temporary files."""
-        self._resting.clear()
+        self._delayed.clear()
         self._job = None
         self.is_ready = False
 
@@ -317,7 +318,7 @@ class Packer:
         elif isinstance(request, EncodeSlice):
             self._on_encoded(job, completion.result)
         elif completion.result:
-            self._begin_rest(job, completion.result, now)
+            self._begin_delay(job, completion.result, now)
         else:
             self._encode(job)
         return None
@@ -354,10 +355,10 @@ class Packer:
         job.has_file = True
         self._log.submit(job.request)
 
-    def _begin_rest(self, job: _Job, packed_size: int, now: int) -> None:
+    def _begin_delay(self, job: _Job, packed_size: int, now: int) -> None:
         job.packed_size = packed_size
-        job.rests_until = now + job.tools.rest_ms
-        self._resting[job.segment.base_offset] = job
+        job.delayed_until = now + job.tools.swap_delay_ms
+        self._delayed[job.segment.base_offset] = job
         self._job = None
         self._checkpointer.is_due = True  # it flushes the file's name, and gives `settle` the segment's size
 

@@ -122,7 +122,7 @@ def topic_names(state: ClusterState, queue: QueueState | None) -> list[str]:
 
 
 def describe_queue(state: ClusterState, queue: QueueState, may_describe: Callable[[str], bool] = bool) -> Queue:
-    """A queue as clients are told it, with those topics that they may know."""
+    """A queue as clients see it, with those topics that they may know."""
     return Queue(
         name=queue.name, queue_id=queue.queue_id, settings=queue.settings.to_strings(),
         topics=list(filter(may_describe, topic_names(state, queue))),

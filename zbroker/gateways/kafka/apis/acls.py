@@ -31,7 +31,7 @@ OPERATIONS = {
     GROUP: (READ, DELETE, DESCRIBE, DESCRIBE_CONFIGS, ALTER_CONFIGS),
     CLUSTER: (CREATE, ALTER, DESCRIBE, CLUSTER_ACTION, DESCRIBE_CONFIGS, ALTER_CONFIGS, IDEMPOTENT_WRITE),
 }
-NOT_TOLD = -1 << 31
+OPERATIONS_OMITTED = -1 << 31
 
 Resource = tuple[int, str, int]
 """Type, name and type of pattern."""
@@ -40,10 +40,10 @@ Resource = tuple[int, str, int]
 def authorized_operations(session: Session, kind: int, is_wanted: bool) -> int:
     """Returns a bit for each operation that the client is known to be allowed.
 
-    With keys, only the nodes know the user's rights. `NOT_TOLD` would crash kafka-python, which always asks.
+    With keys, only the nodes know the user's rights. `OPERATIONS_OMITTED` would crash kafka-python, which always asks.
     """
     if not is_wanted:
-        return NOT_TOLD
+        return OPERATIONS_OMITTED
     operations = (DESCRIBE,) if session.gateway.settings.key else OPERATIONS[kind]
     return sum(1 << each for each in operations)
 

@@ -80,7 +80,7 @@ async def find_coordinator(session: Session, request: Message) -> Fields:
 async def _coordinator(session: Session, kind: int, name: str) -> Broker:
     """The gateway that holds the group, or else that of the node that coordinates it; for a transactional id, this one.
 
-    A producer of librdkafka that is told a dead broker, or none, may never ask again. So a live one is named.
+    A producer of librdkafka that is given a dead broker, or none, may never ask again. So a live one is named.
     """
     if kind == TRANSACTION:
         question = messages.FindCoordinator(transactional_id=transactional_id(name))

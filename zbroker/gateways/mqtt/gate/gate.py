@@ -121,8 +121,8 @@ class Gate:
     def _refuse(self, arrival: Arrival, refusal: Refusal) -> None:
         if refusal.reason is not Reason.UNAVAILABLE:  # after that CONNACK, some clients would never try again
             arrival.refuse(refusal)
-        told = Refusal(refusal.reason, refusal.cause) if isinstance(refusal, LoginFailed) else refusal
-        self._events.on_refused(arrival.client.host, told)
+        reported = Refusal(refusal.reason, refusal.cause) if isinstance(refusal, LoginFailed) else refusal
+        self._events.on_refused(arrival.client.host, reported)
         self._close(arrival)
 
     # One connection ---

@@ -21,7 +21,7 @@ FRAME_BYTES = 16 << 10
 
 
 class WebSocket:
-    """See `Socket`. It is the receiver of the socket that carries it. `on_fault` is told of a wrong frame."""
+    """See `Socket`. It is the receiver of the socket that carries it. `on_fault` is called for a wrong frame."""
 
     def __init__(self, host: Host, carrier: Socket, on_fault: Callable[[Refusal], None]) -> None:
         self.receiver: Receiver = carrier.receiver

@@ -10,7 +10,7 @@ import msgspec
 from zbroker.gateways.mqtt.messages import NO_REF, Message, Ref
 from zbroker.gateways.mqtt.snapshot import Offsets
 
-RETAINED_TURN = NO_REF
+RETAINED_SLOT = NO_REF
 """Stands in the list for the retained messages of a new subscription, which follow the older messages."""
 ENTRY_BYTES = 64
 """About the memory of an entry in the list."""

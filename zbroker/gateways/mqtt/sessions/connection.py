@@ -396,7 +396,7 @@ class Connection:
         is_stopping = refusal is not None and refusal.reason is Reason.SHUTTING_DOWN
         if is_stopping or self._is_doubted or not self._has_connack or self._parts.is_troubled():
             return Departure(heard_at=heard_at, is_doubted=True)
-        return Departure(heard_at=heard_at, is_doubted=self._standby is not None, witness=self._standby)
+        return Departure(heard_at=heard_at, is_doubted=self._standby is not None, standby=self._standby)
 
     def _on_disconnect(self, first: int, body: bytes) -> None:
         reason, expiry = decoding.decode_disconnect(first, body, self._link.version)

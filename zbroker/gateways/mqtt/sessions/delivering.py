@@ -12,14 +12,14 @@ from zbroker.gateways.mqtt.clock import RunClock
 from zbroker.gateways.mqtt.events import shown
 from zbroker.gateways.mqtt.limits import Limits
 from zbroker.gateways.mqtt.messages import CLIENT, ERASED, NO_REF, Message, Ref, message_of
-from zbroker.gateways.mqtt.sessions.backlog import RETAINED_TURN
+from zbroker.gateways.mqtt.sessions.backlog import RETAINED_SLOT
 from zbroker.gateways.mqtt.sessions.changes import Changes
 from zbroker.gateways.mqtt.sessions.history import History, sent_at
 from zbroker.gateways.mqtt.sessions.listing import Listing
 from zbroker.gateways.mqtt.sessions.loading import Loading
 from zbroker.gateways.mqtt.sessions.retained import Retained
 from zbroker.gateways.mqtt.sessions.sending import Form, Sending, delivery_of
-from zbroker.gateways.mqtt.sessions.session import Delivery, RetainedTurn, Session, Share, Subscription
+from zbroker.gateways.mqtt.sessions.session import Delivery, RetainedCursor, Session, Share, Subscription
 from zbroker.gateways.mqtt.sessions.tree import Targets, Tree
 from zbroker.gateways.mqtt.store.log import Log
 from zbroker.gateways.mqtt.wire.decoding import QOS_BITS
@@ -72,7 +72,8 @@ class Delivering:
                 if self._sending.send_simple(session, targets[session], partition, record):
                     continue
             message = message_of(partition, record, topic, is_own)
-            if topic != record.topic and not message.is_stray:  # whoever writes one topic must not reach all devices
+            # Whoever may write one topic must not reach all devices.
+            if topic != record.topic and not message.is_refused_will:
                 if topic != DEFAULT_TOPIC and not is_own and targets and record.topic == original_topic(record.topic):
                     self._on_misrouted(record, topic)
                 continue
@@ -178,7 +179,7 @@ class Delivering:
                 backlog.unload()
             return False
         ref = backlog.refs[0]
-        if ref == RETAINED_TURN:
+        if ref == RETAINED_SLOT:
             return self._send_retained(session)
         if not self._is_loaded(session, ref):
             return False
@@ -226,23 +227,23 @@ class Delivering:
             share.lent[message.ref] = None
 
     def _send_retained(self, session: Session) -> bool:
-        topic_filter, turn = next(iter(session.retained_turns.items()))
-        if (page := self._listing.next_page(session, topic_filter, turn)) is None:
+        topic_filter, cursor = next(iter(session.retained_cursors.items()))
+        if (page := self._listing.next_page(session, topic_filter, cursor)) is None:
             return False
         if not page.messages:
-            del session.retained_turns[topic_filter]
+            del session.retained_cursors[topic_filter]
             session.backlog.refs.popleft()
             self._changes.save_soon(session)
             return True
         if session.content_bytes > self._changes.saver.writer.record_max // 16:  # they are saved with the session
             return False
         message = self._listing.take(page)
-        turn.after = message.topic
+        cursor.after = message.topic
         self._changes.save_soon(session)
         subscription = session.subscriptions[topic_filter]
         qos = min(message.qos, subscription.options & QOS_BITS)
         may_get = session.account.may("subscribe", message.topic, session.key)
-        is_due = may_get and not _comes_as_new(session, turn, message, qos)
+        is_due = may_get and not _comes_as_new(session, cursor, message, qos)
         if is_due and not _is_echo(session, message) and not self._has_expired(message):
             self._send(session, message, Delivery(NO_REF, qos, True, subscription.identifiers, message))
         return True
@@ -253,10 +254,10 @@ class Delivering:
         return self._sending.send(session, message, form, share)
 
 
-def _comes_as_new(session: Session, turn: RetainedTurn, message: Message, qos: int) -> bool:
+def _comes_as_new(session: Session, cursor: RetainedCursor, message: Message, qos: int) -> bool:
     """Returns whether a retained message is newer than its subscription, and so waits in the backlog anyway."""
     partition, offset = message.ref
-    return offset >= turn.ends.get(partition, inf) and (qos > 0 or offset >= session.live_from.get(partition, 0))
+    return offset >= cursor.ends.get(partition, inf) and (qos > 0 or offset >= session.live_from.get(partition, 0))
 
 
 def _is_echo(session: Session, message: Message) -> bool:
@@ -267,7 +268,7 @@ def _is_echo(session: Session, message: Message) -> bool:
 def _overflows(session: Session) -> bool:
     """Returns whether a message with QoS 0 waits because its client reads more slowly than messages come."""
     link = session.link
-    return link is not None and not session.retained_turns and (not link.has_room or bool(session.backlog.overflow))
+    return link is not None and not session.retained_cursors and (not link.has_room or bool(session.backlog.overflow))
 
 
 def _has_room(session: Session) -> bool:
@@ -276,7 +277,7 @@ def _has_room(session: Session) -> bool:
 
 
 def _next_member(share: Share) -> Session | None:
-    """Returns the first connected member that has room, and makes it the first in turn."""
+    """Returns the first connected member that has room, and makes it the first in line."""
     for _ in range(len(share.online)):
         if _has_room(share.online[0]) and not share.online[0].to_repeat:
             return share.online[0]

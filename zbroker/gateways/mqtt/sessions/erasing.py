@@ -107,7 +107,7 @@ class Erasing:
             partition, offset = message.origin
             if not partition:  # an earlier version has saved it
                 topic = parts.log.routing.topic_of[message.topic]
-                partition = f"{refused_topic(topic) if message.is_stray else topic}/0"
+                partition = f"{refused_topic(topic) if message.is_refused_will else topic}/0"
             return rules_at(partition).erases(offset, -1, message.timestamp, message.topic)
 
         for message in list(filter(is_erased, parts.retained.messages.values())):
@@ -117,8 +117,8 @@ class Erasing:
 
     def _remove_from(self, session: Session, is_erased: Callable[[Message], bool]) -> None:
         session.backlog.unload_where(is_erased)
-        for turn in session.retained_turns.values():
-            if (page := turn.messages) is not None:
+        for cursor in session.retained_cursors.values():
+            if (page := cursor.messages) is not None:
                 page.messages = [message for message in page.messages if not is_erased(message)]
                 page.replaced = {topic: message for topic, message in page.replaced.items() if not is_erased(message)}
         for packet_id, delivery in list(session.in_flight.items()):

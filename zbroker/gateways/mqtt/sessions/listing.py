@@ -10,7 +10,7 @@ from zbroker.gateways.mqtt.clock import TICK_S, RunClock
 from zbroker.gateways.mqtt.messages import Message
 from zbroker.gateways.mqtt.sessions.backlog import Page
 from zbroker.gateways.mqtt.sessions.retained import Retained
-from zbroker.gateways.mqtt.sessions.session import RetainedTurn, Session
+from zbroker.gateways.mqtt.sessions.session import RetainedCursor, Session
 from zbroker.gateways.mqtt.sessions.tree import Targets
 from zbroker.gateways.mqtt.store.requests import Requests
 
@@ -37,9 +37,9 @@ class Listing:
         self._has_next_turn = False
         self._paused: deque[Session] = deque()
 
-    def next_page(self, session: Session, topic_filter: bytes, turn: RetainedTurn) -> Page | None:
+    def next_page(self, session: Session, topic_filter: bytes, cursor: RetainedCursor) -> Page | None:
         """Returns the page with a subscription's next message. It is empty at the end, and None after a pause."""
-        page = turn.messages = turn.messages or Page(turn.after, self._host.metadata_version())
+        page = cursor.messages = cursor.messages or Page(cursor.after, self._host.metadata_version())
         if not self._requests.has_followed(page.version):  # it may have an erasure
             session.backlog.is_loading = True
             self._host.call_later(TICK_S / 4, partial(self._resume, session))
@@ -67,10 +67,14 @@ class Listing:
     def before_replacing(self, topic: bytes, targets: Targets) -> None:
         """Keeps an MQTT topic's retained message for the sessions whose listing has yet to reach it."""
         for session in targets:
-            if session.retained_turns:
-                turn = next(iter(session.retained_turns.values()))
-                if turn.messages is not None and topic > turn.after and (former := self._retained.messages.get(topic)):
-                    turn.messages.replaced.setdefault(topic, former)
+            if session.retained_cursors:
+                cursor = next(iter(session.retained_cursors.values()))
+                if (
+                    cursor.messages is not None
+                    and topic > cursor.after
+                    and (former := self._retained.messages.get(topic))
+                ):
+                    cursor.messages.replaced.setdefault(topic, former)
 
     def _spend(self, work: int) -> None:
         self._work += work

@@ -113,7 +113,7 @@ class Loading:
     def _message_of(self, partition: str, record: Record, is_own: bool) -> Message | None:
         topic = self._log.routing.at(partition, record.offset)[record.key]
         message = message_of(partition, record, topic, is_own) if topic else None
-        return message if message is not None and (topic == record.topic or message.is_stray) else None
+        return message if message is not None and (topic == record.topic or message.is_refused_will) else None
 
     def _finish(self, session: Session) -> None:
         session.backlog.is_loading = False

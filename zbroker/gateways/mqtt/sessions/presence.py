@@ -90,8 +90,8 @@ class Presence:
         session.absent_since = self._clock.now()
         session.to_repeat.clear()
         session.backlog.unload()
-        for turn in session.retained_turns.values():
-            turn.messages = None
+        for cursor in session.retained_cursors.values():
+            cursor.messages = None
         lenders = self._sending.give_back(session)
         self._subscriptions.on_presence(session)
         self._wills.on_left(session, departure)

@@ -14,7 +14,7 @@ from zbroker.gateways.mqtt.sessions.session import (
     PACKET_ID_MAX,
     RELEASED,
     Delivery,
-    RetainedTurn,
+    RetainedCursor,
     Session,
     Subscription,
 )
@@ -145,7 +145,7 @@ class Restoring:
             subscription = Subscription(one.options, (one.identifier,) if one.identifier else (), starts)
             parts.subscriptions.add(session, one.filter, subscription)
             if one.retained_after is not None:
-                parts.subscriptions.add_retained_turn(session, one.filter, RetainedTurn(one.retained_after, {}))
+                parts.subscriptions.add_retained_cursor(session, one.filter, RetainedCursor(one.retained_after, {}))
         for share in session.shares.values():  # in case the former server has ended before it could save the share
             share.known_below = share.known_below or session.known_below
         if self._has_history:
@@ -195,6 +195,6 @@ class Restoring:
     def _message_of(self, topic: bytes, saved: SavedMessage) -> Message:
         message = Message(NO_REF, saved.timestamp, topic, saved.payload, saved.headers)
         read_headers(message, is_own=False)
-        message.is_stray = saved.is_stray
+        message.is_refused_will = saved.is_refused_will
         message.saved_ref = saved.place, -1 if self._is_lost(saved) else saved.offset
         return message

@@ -47,7 +47,9 @@ class Retained:
             self.put(message, holder)
         elif topic in self.messages:
             self._remove(topic)
-            self._cleared[topic] = Message(message.ref, message.timestamp, topic, b"", is_stray=message.is_stray)
+            self._cleared[topic] = Message(
+                message.ref, message.timestamp, topic, b"", is_refused_will=message.is_refused_will
+            )
         if topic in self.messages or topic in self._cleared:
             self._saver.lagging[RETAINED_PREFIX + topic] = None
         if problem:
@@ -143,10 +145,10 @@ class Retained:
 
 
 def _is_overtaken(message: Message, known: Message | None) -> bool:
-    """Returns whether a message is older than the known one. Only a stray will lies in another partition."""
-    if known is None or message.is_stray == known.is_stray:
+    """Returns whether a message is older than the known one. Only a refused will lies in another partition."""
+    if known is None or message.is_refused_will == known.is_refused_will:
         return False
-    return message.timestamp <= known.timestamp if message.is_stray else message.timestamp < known.timestamp
+    return message.timestamp <= known.timestamp if message.is_refused_will else message.timestamp < known.timestamp
 
 
 def _pattern_of(topic_filter: bytes) -> re.Pattern[bytes]:

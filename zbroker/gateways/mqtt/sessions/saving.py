@@ -8,7 +8,7 @@ from operator import itemgetter
 from zbroker.gateways.mqtt import snapshot
 from zbroker.gateways.mqtt.holdings import Holder
 from zbroker.gateways.mqtt.messages import Message
-from zbroker.gateways.mqtt.sessions.backlog import RETAINED_TURN
+from zbroker.gateways.mqtt.sessions.backlog import RETAINED_SLOT
 from zbroker.gateways.mqtt.sessions.parts import Parts
 from zbroker.gateways.mqtt.sessions.session import Delivery, Session, Share, Subscription
 from zbroker.gateways.mqtt.snapshot import (
@@ -58,7 +58,7 @@ def _saved_message(message: Message, holder: Holder | None = None) -> SavedMessa
     partition, offset = message.origin
     return SavedMessage(
         format=FORMAT, timestamp=message.timestamp, payload=message.payload, headers=message.headers,
-        is_stray=message.is_stray, holder=holder, place=partition, offset=offset,
+        is_refused_will=message.is_refused_will, holder=holder, place=partition, offset=offset,
     )  # fmt: skip
 
 
@@ -80,7 +80,7 @@ def _saved_session(parts: Parts, session: Session) -> SavedSession:
     saved.in_flight = [_saved_delivery(*entry) for entry in session.in_flight.items() if not _is_lent(parts, entry[1])]
     saved.last_packet_id = session.last_packet_id
     lent = session.lent if isinstance(session, Share) else ()
-    refs = [*lent, *(ref for ref in session.backlog.refs if ref != RETAINED_TURN)]
+    refs = [*lent, *(ref for ref in session.backlog.refs if ref != RETAINED_SLOT)]
     saved.backlog = [(partition, [offset for _, offset in run]) for partition, run in groupby(refs, itemgetter(0))]
     saved.behind = session.backlog.behind
     saved.positions = parts.log.applied()
@@ -93,20 +93,20 @@ def _is_lent(parts: Parts, delivery: Delivery) -> bool:
 
 
 def _oldest_waiting(session: Session) -> Offsets:
-    return session.backlog.behind | dict(ref for ref in reversed(session.backlog.refs) if ref != RETAINED_TURN)
+    return session.backlog.behind | dict(ref for ref in reversed(session.backlog.refs) if ref != RETAINED_SLOT)
 
 
 def _saved_subscription(
     session: Session, oldest: Offsets, topic_filter: bytes, subscription: Subscription
 ) -> SavedSubscription:
-    turn = session.retained_turns.get(topic_filter)
+    cursor = session.retained_cursors.get(topic_filter)
     starts = subscription.starts
     if starts is not None:  # a start matters only where an older message waits
         starts = {
             partition: starts[partition] for partition, offset in oldest.items() if offset < starts.get(partition, 0)
         } or None
     identifier = subscription.identifiers[0] if subscription.identifiers else 0
-    return SavedSubscription(topic_filter, subscription.options, identifier, starts, turn.after if turn else None)
+    return SavedSubscription(topic_filter, subscription.options, identifier, starts, cursor.after if cursor else None)
 
 
 def _saved_delivery(packet_id: int, delivery: Delivery) -> SavedDelivery:

@@ -76,12 +76,12 @@ RELEASED = Delivery(NO_REF, 0)
 """A delivery with QoS 2 for which only PUBCOMP is missing."""
 
 
-class RetainedTurn(msgspec.Struct):
+class RetainedCursor(msgspec.Struct):
     """The retained messages that a new subscription has yet to get: those behind the MQTT topic `after`.
 
     Attributes:
         ends: where the subscription was made; empty after a fail-over. Later records reach it as new messages.
-        messages: the search for them, from the moment at which their turn comes.
+        messages: the search for them, from the moment at which they are next to be sent.
     """
 
     after: bytes
@@ -117,7 +117,7 @@ class Session:
     __slots__ = (
         "absent_since", "account", "address", "arriving", "backlog", "connected_at", "content_bytes", "expiry",
         "filter_bytes", "holder", "in_flight", "is_waiting", "keep_alive", "key", "known_below", "last_packet_id",
-        "link", "live_from", "no_local_count", "received", "retained_turns", "shares", "subscriptions", "to_repeat",
+        "link", "live_from", "no_local_count", "received", "retained_cursors", "shares", "subscriptions", "to_repeat",
         "token", "will",
     )  # fmt: skip
 
@@ -141,7 +141,7 @@ class Session:
         self.no_local_count = 0
         self.is_waiting = False
         self.backlog = Backlog()
-        self.retained_turns: dict[bytes, RetainedTurn] = {}
+        self.retained_cursors: dict[bytes, RetainedCursor] = {}
         self.in_flight: dict[int, Delivery] = {}
         self.to_repeat: dict[int, None] = {}
         self.content_bytes = 0
@@ -161,7 +161,7 @@ class Session:
     @property
     def waiting_count(self) -> int:
         """How many of its messages are listed as waiting, or are not acknowledged."""
-        return len(self.backlog.refs) - len(self.retained_turns) + len(self.in_flight)
+        return len(self.backlog.refs) - len(self.retained_cursors) + len(self.in_flight)
 
     def new_packet_id(self) -> int:
         """Returns a packet id that is not in flight."""

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from zbroker.gateways.mqtt.events import Events, shown
 from zbroker.gateways.mqtt.holdings import Holder, Holdings, culprit_in, described
 from zbroker.gateways.mqtt.limits import Limits
-from zbroker.gateways.mqtt.sessions.backlog import RETAINED_TURN, Backlog
+from zbroker.gateways.mqtt.sessions.backlog import RETAINED_SLOT, Backlog
 from zbroker.gateways.mqtt.sessions.changes import Changes
-from zbroker.gateways.mqtt.sessions.session import RetainedTurn, Session, Share, Subscription
+from zbroker.gateways.mqtt.sessions.session import RetainedCursor, Session, Share, Subscription
 from zbroker.gateways.mqtt.sessions.tree import Tree
 from zbroker.gateways.mqtt.snapshot import owner_in, share_key
 from zbroker.gateways.mqtt.store.log import Log
@@ -86,7 +86,7 @@ class Subscriptions:
                 has_changed = True
             handling = options & RETAIN_HANDLING_BITS
             if not (is_shared(topic_filter) or handling == RETAINED_NEVER or (handling == RETAINED_IF_NEW and former)):
-                self.add_retained_turn(session, topic_filter, RetainedTurn(b"", applied))
+                self.add_retained_cursor(session, topic_filter, RetainedCursor(b"", applied))
         packet = encoding.suback(session.link.version, request.packet_id, reasons)
         self._answer(session, packet, has_changed, list(session.shares.values()))
 
@@ -171,16 +171,16 @@ class Subscriptions:
         share.members[session] = subscription
         self._update(share, session)
 
-    def add_retained_turn(self, session: Session, topic_filter: bytes, turn: RetainedTurn) -> None:
+    def add_retained_cursor(self, session: Session, topic_filter: bytes, cursor: RetainedCursor) -> None:
         """Has a subscription get its retained messages, behind the messages that wait already."""
-        if topic_filter not in session.retained_turns:
-            session.backlog.refs.append(RETAINED_TURN)
-        session.retained_turns[topic_filter] = turn
+        if topic_filter not in session.retained_cursors:
+            session.backlog.refs.append(RETAINED_SLOT)
+        session.retained_cursors[topic_filter] = cursor
         session.is_waiting = True
 
     def remove_all(self, session: Session) -> None:
         """Removes the subscriptions of a session that ends."""
-        session.retained_turns.clear()
+        session.retained_cursors.clear()
         for topic_filter in list(session.subscriptions):
             self._remove(session, topic_filter)
 
@@ -200,8 +200,8 @@ class Subscriptions:
 
     def _remove(self, session: Session, topic_filter: bytes) -> None:
         self._count(session, topic_filter, session.subscriptions.pop(topic_filter), -1)
-        if session.retained_turns.pop(topic_filter, None) is not None:
-            session.backlog.refs.remove(RETAINED_TURN)
+        if session.retained_cursors.pop(topic_filter, None) is not None:
+            session.backlog.refs.remove(RETAINED_SLOT)
         if (share := session.shares.pop(topic_filter, None)) is None:
             self._tree.remove(topic_filter, session)
         else:

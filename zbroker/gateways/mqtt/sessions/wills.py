@@ -1,17 +1,28 @@
-"""When a will is published. If a connection may have ended through a fault of the cluster, its will gets a grace.
+"""Decides when a client's will is published, and keeps a fault of the cluster from reporting devices as dead.
 
-========================================================= ===========================================================
-a connection ends without DISCONNECT                      its will
-========================================================= ===========================================================
-a direct one                                              is published after its delay
-a relayed one, while its standby's beats are steady       the same
-a relayed one otherwise                                   gets the grace
-during a stall or a pause, before CONNACK, or at a stop   gets the grace
-just after a CONNACK that was late                        gets the grace
-with the former server                                    gets the grace
-========================================================= ===========================================================
+A *will* is the message that an MQTT client leaves with the server, to be published if its connection ends without
+DISCONNECT. But connections also end when the server fails over or stalls, and the wills of healthy devices would then
+raise false alarms. So an end that the cluster may have caused is *doubted*, and its will gets a *grace*: it waits for
+1.5 times the client's keep-alive, and at least `GRACE_MIN_S`, so that the device can connect again.
 
-A will in its grace is cancelled when its client id returns, or when its user connects with the same will topic.
+A client is connected to the active server directly, or through a standby server that *relays* its bytes. A relayed
+connection also ends when that standby fails. So it is doubted until the standby's heartbeats show that the standby was
+running, without a gap, before and after the end.
+
+=============================================================== ===================================================
+the connection that ends without DISCONNECT                     its will
+=============================================================== ===================================================
+is direct                                                       is published after the delay that the client has set
+is relayed, and the standby's heartbeats have no gap            the same
+is relayed, and they have a gap or have ended                   gets the grace
+ends while the cluster stalls, or the server pauses or stops    gets the grace
+ends before its CONNACK, or just after a CONNACK that came late gets the grace
+was with the server that was active before this one             gets the grace
+=============================================================== ===================================================
+
+A doubted will is cancelled when its client id returns, or when its user connects with the same will topic, as a device
+does that takes a new client id each time. For example, a device with a keep-alive of 60 s loses its connection in a
+fail-over. If it is back within 90 s, nobody gets its will.
 """
 
 from __future__ import annotations
@@ -33,6 +44,9 @@ from zbroker.gateways.mqtt.store.log import Log
 from zbroker.gateways.mqtt.store.writer import Write
 
 GRACE_MIN_S = 30.0
+"""The shortest grace. A longer one gives devices more time to return, but reports the dead ones later."""
+GRACE_KEEP_ALIVES = 1.5
+"""The grace in keep-alive intervals. MQTT lets a server take a client for dead after the same time."""
 
 Subject = tuple[str, bytes]
 """A will's user and MQTT topic."""
@@ -42,14 +56,14 @@ class Departure(msgspec.Struct, frozen=True, kw_only=True):
     """How a connection has ended.
 
     Attributes:
-        heard_at: by the run clock, a moment before the client's last sign of life.
+        heard_at: by the server's `RunClock`, a moment before the client's last sign of life.
         is_doubted: the cluster may be the cause.
-        witness: the standby whose beats can remove that doubt.
+        standby: the standby that has relayed it, if its heartbeats can remove that doubt.
     """
 
     heard_at: float
     is_doubted: bool
-    witness: Standby | None = None
+    standby: Standby | None = None
 
 
 class _Pending(msgspec.Struct):
@@ -63,7 +77,12 @@ class _Pending(msgspec.Struct):
 
 
 class Wills:
-    """The wills of clients that have left."""
+    """The wills of clients that have left.
+
+    A session has at most one will in `_pending`, and `_doubted` lists exactly those of them that are doubted. A waiting
+    will is never due before its `delay_end`. A will stays in its saved session until it is cancelled or its write has
+    ended, so the next server inherits a will that this one has not published.
+    """
 
     def __init__(self, log: Log, changes: Changes, denials: Denials, clock: RunClock) -> None:
         self._log = log
@@ -114,8 +133,8 @@ class Wills:
         else:
             # A stalled cluster would keep the device from returning, so the grace begins with the next commit.
             self._changes.saver.save_now(session.key, partial(self._begin_grace, pending))
-            if departure.witness is not None:
-                departure.witness.confirm(departure.heard_at, partial(self._on_confirmed, pending))
+            if departure.standby is not None:
+                departure.standby.confirm(departure.heard_at, partial(self._on_confirmed, pending))
 
     def _on_confirmed(self, pending: _Pending) -> None:
         if self._pending.get(pending.session.key) is pending:
@@ -152,7 +171,7 @@ class Wills:
 
     def _begin_grace(self, pending: _Pending) -> None:
         if pending.is_doubted:
-            grace = max(GRACE_MIN_S, 1.5 * pending.session.keep_alive)
+            grace = max(GRACE_MIN_S, GRACE_KEEP_ALIVES * pending.session.keep_alive)
             pending.due = max(pending.delay_end, self._clock.now() + grace)
 
     def _undoubt(self, pending: _Pending) -> None:

@@ -30,7 +30,7 @@ _PLAIN_DIGITS = {pg_types.FLOAT4: 6, pg_types.FLOAT8: 15}
 
 
 class Described:
-    """The columns that clients were told for the last queries. Thread-safe.
+    """The columns that clients were sent for the last queries. Thread-safe.
 
     Binary rows name no types. So Polars' drivers have a query described, and then read its `copy` with those types.
     If a fraction arrived in between, they would take the bits of doubles for integers. ConnectorX copies on other

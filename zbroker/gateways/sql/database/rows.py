@@ -79,7 +79,7 @@ def columns_of(result: Result, names: Sequence[str] = ()) -> list[Column]:
 
 
 def as_described(result: Result, described: Sequence[Column]) -> Result:
-    """Returns a result with the types that its client was told. It fails instead of changing a value.
+    """Returns a result with the types that its client was sent. It fails instead of changing a value.
 
     A field whose numbers are all whole is an integer in some periods, and a double in others.
     """

@@ -101,7 +101,7 @@ class Runner:
             raise from_zbroker(error) from None
 
     def _send_rows(self, number: int, data: bytes) -> None:
-        self._send(channel.Rows(number, data))
+        self._send(channel.RowData(number, data))
 
     def _send(self, message: channel.Message) -> None:
         with self._pipe_lock, contextlib.suppress(OSError):  # the server has ended, which `run` notices

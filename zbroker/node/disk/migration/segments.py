@@ -1,7 +1,7 @@
 """Converts the segments of one log of the first release. It writes new files beside them, and changes no old one.
 
 The log ends where today's recovery would end it: before a torn tail, and before a hole that a power failure left in a
-write that was not flushed. This is decided here, because such a hole is told by sectors of zeros, and positions move.
+write that was not flushed. This is decided here, because such a hole shows as sectors of zeros, and positions move.
 The first release had no flush marks, so only its checkpoint says what was on disk. Other holes are damage, and stay
 damage. Bytes that the new log does not have are kept in a file `BASE.log.unread`.
 """

@@ -1,8 +1,14 @@
-"""Keeps compaction off the tombstones that a group has yet to read.
+"""Keeps compaction from removing the tombstones that a consumer group has yet to read.
 
-As in `retention_floors`, coordinators tell floors, none is stored, and every doubt keeps records. But no metadata say
-which groups read a topic, and a group's floor also falls. So a replica asks once a tombstone's grace is over, and needs
+A group that has read a key's value, and misses its tombstone, would keep the key for ever. So a tombstone whose grace
+is over, a *ripe* one, stays until every group with an offset in its partition has passed it.
+
+The metadata do not say which groups read a topic, and a group's offset can also go back. So nothing is stored. A
+replica with ripe tombstones asks the coordinators for the lowest committed offsets (`GroupFloorsRequest`), and needs
 the answer of every partition of `__groups`. Followers ask too, since each replica compacts for itself and may lead.
+
+At most one question is open at a time. A partition removes no tombstone before it has a complete answer, or if the
+record before the answer's offset has been truncated since.
 """
 
 from __future__ import annotations
@@ -22,7 +28,7 @@ ANSWERS_MS = 5000
 """How long a question waits for its answers, before it is asked anew."""
 AGAIN_MS = 30_000
 """How often a partition asks while a group holds its tombstones."""
-NO_FLOOR = 1 << 62
+NO_LIMIT = 1 << 62
 
 Answer = Callable[[GroupFloorsRequest, Callable[[GroupFloorsReply], None], int], None]
 
@@ -33,16 +39,16 @@ class _Question(NamedTuple):
     Attributes:
         ripe: the offset below which the grace was over in each partition. The answers say nothing of later tombstones.
         awaited: the partitions of `__groups` that have not answered.
-        floors: offsets with their leader epochs and groups, by topic id and partition.
+        offsets: offsets with their leader epochs and groups, by topic id and partition.
     """
 
     asked_at: int
     ripe: dict[Partition, int]
     awaited: set[int]
-    floors: dict[tuple[str, int], list[tuple[int, int, str]]]
+    offsets: dict[tuple[str, int], list[tuple[int, int, str]]]
 
 
-class _Floor(NamedTuple):
+class _Limit(NamedTuple):
     """What the answers have allowed. `epoch` is that of the record before `offset`, and shows a truncation.
 
     `group` has read the least.
@@ -55,8 +61,8 @@ class _Floor(NamedTuple):
     group: str
 
 
-class GroupFloors:
-    """The floors of one node's compacted partitions.
+class UnreadTombstones:
+    """Knows from which offset each of a node's compacted partitions has to keep its tombstones.
 
     Attributes:
         answer: asks a coordinator on this node, which calls back unless it cannot be sure. Set by the broker.
@@ -68,25 +74,25 @@ class GroupFloors:
         self._node = node
         self._quorum = quorum
         self._peers = peers
-        self._floors: dict[Partition, _Floor] = {}
+        self._limits: dict[Partition, _Limit] = {}
         self._due: dict[Partition, int] = {}
         """As `_Question.ripe`, for the next question."""
         self._question: _Question | None = None
 
-    def floor_of(self, partition: Partition) -> int:
+    def kept_from(self, partition: Partition) -> int:
         """Returns the offset from which a partition keeps its tombstones for groups."""
         if not self._waits_for_groups(partition):
-            return NO_FLOOR
-        floor = self._floors.get(partition)
-        return floor.offset if floor is not None and partition.log.epoch_at(floor.offset - 1) == floor.epoch else 0
+            return NO_LIMIT
+        limit = self._limits.get(partition)
+        return limit.offset if limit is not None and partition.log.epoch_at(limit.offset - 1) == limit.epoch else 0
 
     def held_erasures(self) -> Iterator[tuple[str, str]]:
         """Yields each topic with a group that holds tombstones from before its last erasure, although they are ripe."""
-        for partition, floor in self._floors.items():
+        for partition, limit in self._limits.items():
             last, state = partition.log.eraser.last, partition.log.cleaner.state
-            is_held = floor.group and partition.leads and partition.log.settings.compact and state.tombstone_count
-            if last and is_held and max(floor.offset, state.tombstones_removed_below) < last.end <= floor.ripe:
-                yield partition.topic, floor.group
+            is_held = limit.group and partition.leads and partition.log.settings.compact and state.tombstone_count
+            if last and is_held and max(limit.offset, state.tombstones_removed_below) < last.end <= limit.ripe:
+                yield partition.topic, limit.group
 
     def _waits_for_groups(self, partition: Partition) -> bool:
         """Returns False for zbroker's own topics, which must stay small even if a group's pattern fits them."""
@@ -95,8 +101,8 @@ class GroupFloors:
         return not is_own and GROUPS_TOPIC in self._quorum.cluster_state.topic_ids
 
     def forget(self, partition: Partition) -> None:
-        """Drops what is noted of a partition that is gone."""
-        self._floors.pop(partition, None)
+        """Forgets a partition that is gone."""
+        self._limits.pop(partition, None)
         self._due.pop(partition, None)
         if self._question is not None:
             self._question.ripe.pop(partition, None)
@@ -112,9 +118,9 @@ class GroupFloors:
             self._ask(now)
 
     def _note_if_due(self, partition: Partition, now: int) -> None:
-        cleaner, floor = partition.log.cleaner, self._floors.get(partition)
+        cleaner, limit = partition.log.cleaner, self._limits.get(partition)
         ripe = cleaner.ripe_below(partition.cluster_clock.run_time)
-        is_answered = floor is not None and floor.ripe == ripe and now < floor.answered_at + AGAIN_MS
+        is_answered = limit is not None and limit.ripe == ripe and now < limit.answered_at + AGAIN_MS
         if ripe > cleaner.state.tombstones_removed_below and not is_answered:
             self._due[partition] = ripe
 
@@ -144,7 +150,7 @@ class GroupFloors:
         for (topic_id, number, offset, epoch), group in zip(
             message.floors, chain(message.groups, repeat("")), strict=False
         ):
-            question.floors.setdefault((topic_id, number), []).append((offset, epoch, group))
+            question.offsets.setdefault((topic_id, number), []).append((offset, epoch, group))
         question.awaited.discard(message.shard)
         if not question.awaited:
             self._question = None
@@ -152,17 +158,17 @@ class GroupFloors:
                 self._due.pop(partition, None)
                 if partition.state == "open":
                     offset, group = _read_by_all(
-                        partition, ripe, question.floors.get((partition.topic_id, partition.number), ())
+                        partition, ripe, question.offsets.get((partition.topic_id, partition.number), ())
                     )
-                    self._floors[partition] = _Floor(offset, partition.log.epoch_at(offset - 1), ripe, now, group)
+                    self._limits[partition] = _Limit(offset, partition.log.epoch_at(offset - 1), ripe, now, group)
 
 
-def _read_by_all(partition: Partition, ripe: int, floors: Iterable[tuple[int, int, str]]) -> tuple[int, str]:
+def _read_by_all(partition: Partition, ripe: int, offsets: Iterable[tuple[int, int, str]]) -> tuple[int, str]:
     """Returns the offset below which tombstones are ripe and every group has read them, and the slowest group."""
     log = partition.log
     # A log can lose its end, and get other records at those offsets.
     lowest, group = min(
-        ((offset if epoch < 0 else min(offset, log.end_of_epoch(epoch)[1]), name) for offset, epoch, name in floors),
+        ((offset if epoch < 0 else min(offset, log.end_of_epoch(epoch)[1]), name) for offset, epoch, name in offsets),
         default=(ripe, ""),
     )
     if lowest >= log.producers.end_before_markers(ripe):  # a client that commits behind its last record stays there

@@ -1,4 +1,7 @@
-"""Failed records that the program does not know of. `flush` and `close` raise them, or else the exit status says so.
+"""Keeps the failed records that the program has not noticed, so that no record is lost silently.
+
+`send` returns before a record is delivered, and a program may never look at the outcome. `flush` and `close` raise such
+failures. If the program ends without them, its exit status reports the loss.
 
 Takes no lock, because the garbage collector calls it at any moment and in any thread.
 """
@@ -45,7 +48,7 @@ class _Tally(NamedTuple):
     outcome_unknown: bool
 
 
-class UntoldFailures:
+class UnnoticedFailures:
     """Those of one producer. Failures without a `Delivery` are only counted, so they take no memory."""
 
     def __init__(self) -> None:
@@ -64,7 +67,7 @@ class UntoldFailures:
             self._failures.pop(failure, None)
 
     def abandon(self, failure: Failure) -> int:
-        """Notes that nobody can ask for a failure any more. Returns the number of its untold records."""
+        """Notes that nobody can ask for a failure any more. Returns the number of its unnoticed records."""
         count = len(failure.indexes)
         if count and not self.is_ignored and os.getpid() == self._pid:
             self._tallies.append(_Tally(failure.topic, failure.error, count, failure.error.outcome_unknown))
@@ -81,7 +84,7 @@ class UntoldFailures:
         losses.discard(self._in_losses)
 
     def check(self) -> None:
-        """Raises the first failure that nobody has asked for or is waiting for. All of them then count as told."""
+        """Raises the first failure that nobody has asked for or is waiting for. All of them then count as noticed."""
         if self.is_ignored or not (self._failures or self._tallies):
             return
         for failure in list(self._failures):

@@ -2,7 +2,7 @@
 
 from core.groups.coordinator_harness import CoordinatorHarness, catalog
 
-from zbroker.core.groups.floors import lowest_offsets
+from zbroker.core.groups.lowest_offsets import lowest_offsets
 from zbroker.protocol.messages import CommitOffsets, GroupOffset
 
 

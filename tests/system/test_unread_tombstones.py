@@ -3,7 +3,7 @@
 import pytest
 from simulation.scenario import Scenario
 
-from zbroker.core.broker.partitions import group_floors
+from zbroker.core.broker.partitions import unread_tombstones
 from zbroker.core.groups.records import TOPIC, partition_of
 from zbroker.protocol import messages as m
 from zbroker.protocol.batch import decode_records, encode_batch, iter_batches
@@ -16,7 +16,7 @@ SETTLED = 12
 
 @pytest.fixture(autouse=True)
 def asks_often(monkeypatch):
-    monkeypatch.setattr(group_floors, "AGAIN_MS", 3000)
+    monkeypatch.setattr(unread_tombstones, "AGAIN_MS", 3000)
 
 
 class Site(Scenario):
