@@ -13,7 +13,7 @@ USUAL_GAP_S = 60.0
 
 
 class LogLimiter:
-    """Admits one line in a period for each subject, and counts the pause.
+    """Admits one line in a period for each subject, and counts the rest.
 
     >>> limiter = LogLimiter(60)
     >>> limiter.admits("oven", 0), limiter.admits("oven", 59), limiter.admits("pump", 59), limiter.admits("oven", 60)

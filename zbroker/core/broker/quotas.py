@@ -1,8 +1,8 @@
-"""What clients may make a node hold: records that wait for the disk, and chunks that wait for their readers.
+"""Limits the memory that clients can make a node hold: uncommitted batches, and fetched data that are not read yet.
 
-Owns the counting. What is over the limit for appends is refused, so that the producer slows down; what is over the
-limit for reads waits its turn, so that a reader of many partitions is served bit by bit, and one that does not read
-its replies waits for itself alone.
+An append over its limit is refused, so that the producer slows down. A fetch over its limit waits until its client has
+read earlier replies. So a reader of many partitions is served bit by bit, and a client that does not read its replies
+holds up only itself. A *chunk* is the batches in one reply to a fetch.
 """
 
 from __future__ import annotations

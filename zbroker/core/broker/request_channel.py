@@ -1,6 +1,7 @@
-"""Clients' requests that are not answered yet, and the way back for their replies.
+"""Counts the clients' unanswered requests, and sends the replies.
 
-Owns how many a client, and all clients together, may have unanswered.
+It refuses a request with `Overloaded` if its client, or all clients together, have too many unanswered ones. `_total`
+is always the sum of `in_flight`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""Tells which groups a backup has to read again while commits are paused: all readers, and the loads that have changed.
+"""Tells a backup which groups it has to read again while commits are paused, so that the pause stays short.
 
-Loads pile up, one for each file, and most never change again. Nothing here is stored: a version counts only at the
-coordinator that gave it.
+These are all groups of consumers, the *readers*, but only those groups of *loads* that have changed. A load is a run of
+`produce --once`, which keeps its checkpoint in a group. Loads pile up, one for each file, and most never change again.
+
+The backup passes in the *version* that it got when it first read the groups. Nothing here is stored: a version counts
+only at the coordinator that gave it, and any other coordinator names all groups.
 """
 
 from __future__ import annotations

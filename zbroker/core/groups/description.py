@@ -1,4 +1,8 @@
-"""A group as people see it: its members, where each stands on the way to its target, and its positions."""
+"""Builds the answers that list and describe consumer groups: their state, their members, and their offsets.
+
+A group is `stable` once every member has its target assignment, and `assigning` until then. For a group that a Kafka
+gateway holds, the answers show the Kafka clients behind the gateway.
+"""
 
 from __future__ import annotations
 

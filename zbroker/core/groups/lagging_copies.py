@@ -1,4 +1,9 @@
-"""Finds the copies that have not followed their topic's erasures, from what their groups have committed."""
+"""Finds the copies of a topic's records that have not followed the topic's erasures, so that a finding can name them.
+
+A *copy* is what a bridge, a view or a stream app has made of the records. The nodes cannot look into it. But its
+program reads the topic in a group, and commits with its offsets the last erasure that it has followed, or what keeps it
+from following. This module compares that with the topic's erasures.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Finds how far all groups have read some topics. A compacted topic keeps the tombstones beyond that."""
+"""Finds the lowest offsets that consumer groups have committed in some topics.
+
+A replica of a compacted topic asks for them, and keeps the tombstones from there on: a group that missed a tombstone
+would never learn that the key is deleted. The groups of `produce --once` read nothing, and do not count.
+"""
 
 from __future__ import annotations
 

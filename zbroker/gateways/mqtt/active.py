@@ -1,4 +1,8 @@
-"""The active server: its connections, its regular work, and its orderly stop."""
+"""Runs the active server after its take-over: accepts clients, does the regular work, and stops in an orderly way.
+
+The regular work checks keep-alives and wills, expires sessions, and saves the snapshot. Changes of users and topics are
+applied to the open connections.
+"""
 
 from __future__ import annotations
 

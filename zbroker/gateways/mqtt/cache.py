@@ -1,4 +1,4 @@
-"""A dict that computes missing values, and bounds its memory. A hit costs no call of Python."""
+"""A dict that computes its missing values, and bounds its memory. Finding a known value calls no Python code."""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The time during which the server has run. A frozen server must not take its own silence for that of its clients."""
+"""Measures the time during which the server has really run, without the times in which its process was frozen.
+
+Keep-alives, wills and sessions expire by this clock. By an ordinary clock, a server that wakes from a freeze would take
+all its clients for silent. The clock never goes back.
+
+It also keeps the server's *lease*: the time until which the group of servers cannot have chosen another one.
+"""
 
 from __future__ import annotations
 

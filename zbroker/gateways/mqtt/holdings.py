@@ -1,4 +1,11 @@
-"""Who holds how much of a limited thing, and who may have more. It decides for all limits that clients share."""
+"""Counts who uses how much of a limit that all clients share, and decides who may have more and who has to give way.
+
+The server limits connections, sessions, retained messages and memory. One faulty device must not fill such a limit and
+lock out all others. So each amount is counted by *holder*, on three levels: the user, the host, and the client id.
+Beyond each limit lies a small *reserve*, which only holders with little may use.
+
+The total of each level is the sum of its parts, and a holder whose amount is zero has no entry.
+"""
 
 from __future__ import annotations
 

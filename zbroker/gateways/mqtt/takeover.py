@@ -1,4 +1,12 @@
-"""How a chosen server gets active: it claims the table, fences its predecessor, and reads what the snapshot lacks."""
+"""Makes the server that the group has chosen the active one, with the state that its predecessor had.
+
+1. It writes its claim into the table `_mqtt`, and fences the predecessor in each routed partition.
+2. It checks the snapshot's positions against the partitions, which a restore or an old disk image may have changed.
+3. It loads sessions and retained messages from the snapshot, and applies the erasures that came since.
+4. It replays the records behind the snapshot's positions, so that sessions get the messages that the snapshot lacks.
+
+The server accepts clients only afterwards.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,13 @@
 """Has a partition of `__queues` compacted when it may have copies of records that are erased, or of a deleted topic.
 
-A copy's bytes stay in the log after its tombstone, even after its queue is gone. So one record of the log, `Traces`,
-names every topic that was copied here. When such a topic has a new erasure, the leader waits until its coordinators
-have written their tombstones, and then appends `Traces` again with the log's end. Each replica takes that as an erasure
-that only compacts, and so also sweeps its journal and its tails.
+A queue copies the record of a delayed or dead job into `__queues` before retention removes the original. Erasing the
+original has to remove the copy too, but a copy's bytes stay in the log after its tombstone, even after its queue is
+gone.
+
+So one record of the log, `Traces`, names every topic that was copied here, with its last erasure. When such a topic has
+a new erasure, the leader waits until its queues' coordinators have written their tombstones, and then appends `Traces`
+again with the log's end offset. Each replica takes that as an erasure that only compacts, and so also clears its
+journal and the tails that were cut off its log.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Requests of queues: finds a queue's coordinator, and takes each request to the partition of `__queues` that has it.
+"""Routes requests about queues on one node: finds a queue's coordinator, and passes each request to it.
 
-Owns when coordinators hear of the metadata, and the turns of those that have work left. Never decides anything about a
-queue. A node without `__queues` does not import the code that does.
+A queue's name decides which partition of `__queues` has its state, and that partition's leader coordinates it. This
+module also tells the coordinators of new metadata, and gives time slices to those with unfinished work, one after the
+other. It never decides anything about a queue. A node without `__queues` does not import the code that does.
 """
 
 from __future__ import annotations

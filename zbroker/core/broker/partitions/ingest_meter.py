@@ -1,6 +1,7 @@
-"""What a partition has taken in since its node started, and how much a second lately.
+"""Counts the records and bytes that a partition has taken since its node started, and gives their recent rates.
 
-Owns the smoothing. The rates need no look every second: they fall by the time since the last one.
+The rates are exponential moving averages for each second. They need no update every second, which spares idle
+partitions any work: an update lets them decay by the time since the last one.
 """
 
 from __future__ import annotations

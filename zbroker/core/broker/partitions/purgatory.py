@@ -1,7 +1,9 @@
-"""Requests that wait at one partition: producers until their batches are as safe as they asked, fetches for a record,
-and a transaction's first batches for its coordinator.
+"""Holds the requests that wait at one partition, until they can be answered or their time is up.
 
-Owns their order and their deadlines. Never decides what is safe: the partition passes it the offsets.
+A producer waits until its batch is written or committed, as it has asked. A fetch waits for a record. A transaction's
+first batches wait until its coordinator has confirmed that the transaction is open.
+
+Owns their order and their deadlines. It never decides what is safe: the partition passes it the offsets.
 """
 
 from __future__ import annotations

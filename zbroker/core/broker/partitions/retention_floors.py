@@ -1,9 +1,9 @@
-"""Keeps retention by age off the records that queues still need.
+"""Keeps retention by age from deleting the records that queues still need.
 
-A queue's *floor* in a partition is its lowest unfinished or dead offset of which it has no committed copy. Coordinators
-tell it to the leader there, and followers delete only what their leader has deleted. Every doubt keeps records: the
-metadata say which queues hold a topic, and a leader that has not heard the floor of one of them deletes nothing by age.
-So floors are never stored.
+A queue's *retention floor* in a partition is the offset of its first unfinished or dead job whose record it has not
+copied. The queue's coordinator sends the floor to the partition's leader, and followers delete only what their leader
+has deleted. In any doubt the records stay: the metadata say which queues hold a topic, and a leader that has not heard
+the floor of one of them deletes nothing by age. So floors need not be stored.
 
 A floor only rises, so one that is old, or from a deposed coordinator, is safe. But a log can lose its end, and get
 other records at those offsets. So a floor comes with its cursor's leader epoch, and counts only up to that epoch's end.

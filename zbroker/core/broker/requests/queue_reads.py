@@ -1,6 +1,8 @@
-"""Both ends of the reads that the coordinator of a queue or a group makes at a partition's leader, on any node.
+"""Lets the coordinator of a queue or a group read a partition at its leader, which may be this node or another.
 
-A read may stay unanswered; the coordinator repeats it then. Only the nodes make them, so they need no right.
+A queue's coordinator needs the records of its jobs, and a group's coordinator checks offsets against the log. This
+module has both ends: it sends such a read, and serves those of other nodes. A read may stay unanswered; the coordinator
+repeats it then. Only nodes make these reads, so they need no right.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""The writes, fetches and jobs of a user with a rate, as requests for its buckets.
+"""Makes the writes, fetches and job requests of a user with a rate limit wait in that user's token buckets.
+
+It gives each request its cost in bytes, its deadline, and what happens at that deadline:
 
 request                      waits at most                       and then
 a write                      half of its timeout, and 5 s        is refused with `Overloaded`, so it comes again

@@ -1,7 +1,11 @@
-"""Both ends of a marker's way: from a coordinator to the leaders of partitions and the coordinators of groups.
+"""Delivers the marker that commits or aborts a transaction to each partition and group that took part in it.
 
-A marker is repeated until each target has confirmed it, or is gone. A partition tells a late copy from the next
-transaction's only while it remembers the producer. So a coordinator has to prove now and then that it still is one.
+This module has both ends: it sends markers for the transaction's coordinator, and writes them where this node leads the
+partition or coordinates the group. A marker is repeated until each target has confirmed it, or is gone.
+
+A late copy of a marker must not end the producer's next transaction, and a partition can recognize the copy only while
+it remembers the producer. So the repeating ends after `REPEAT_FOR_MS`, and the coordinator has to prove that it still
+is the coordinator before it sends the marker again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""One node's memory of the `one_of` services that have failed on it. It outlasts their moves to other nodes."""
+"""Remembers which `one_of` services have failed on this node, even after they have moved to other nodes.
+
+The controller chooses a node for each such service, and avoids the nodes on which it has failed. It learns that from
+the outcome that each node reports: `failing` if the service fails here now, `failed` if it has failed here earlier, and
+`steady` once it has run here for long enough. A changed service, which has a new digest, begins without an outcome.
+"""
 
 from __future__ import annotations
 

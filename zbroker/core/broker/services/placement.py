@@ -1,4 +1,9 @@
-"""The controller's choice of a node for each `one_of` service."""
+"""Chooses the node on which each `one_of` service runs. The controller calls these pure functions.
+
+The candidates are the nodes that the service lists and that are available. Nodes on which the service has failed are
+avoided; if it has failed on all, it tries the next one every `NEXT_TRY_MS`. Otherwise a service stays where it is,
+unless a move evens out the nodes' numbers of services.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Keeps logs closed until the journal of the last run is replayed into them."""
+"""Keeps each log closed after a start, until the journal of the last run has been replayed into it.
+
+After a crash, acknowledged batches may be only in the journal. A log that opened without them would look as if it had
+lost them. So the requests to recover or delete a log are held back here until a replay has been tried.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The file work of a running journal."""
+"""The storage requests that do the journal's work on files: create it, write a frame, flush segments, and remove it.
+
+The journal lets one flush cover the writes of many logs. A *frame* has *entries* with copies of these writes. An entry
+is *retired*, and no longer needed, once its segment has been flushed. `journal` decides when each request runs.
+"""
 
 from __future__ import annotations
 

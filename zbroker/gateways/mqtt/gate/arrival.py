@@ -1,4 +1,8 @@
-"""A new connection, until it is a client of the active server, or is relayed, or is refused."""
+"""Reads the first bytes of a new connection, until it is accepted as a client, relayed or refused.
+
+These bytes may begin TLS or a WebSocket, and then have to be a CONNECT packet. The sender has not logged in yet, so the
+connection counts its memory, and can be evicted if too many such connections pile up.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The numeric addresses of the nodes. They come from the metadata, since others than nodes may write the table."""
+"""Resolves the nodes' host names, so that a standby can reach the active server, and that one can recognize standbys.
+
+The host names come from the cluster's metadata, and not from the table `_mqtt`, which others than nodes may write.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Bounds the connections that have not logged in. Whoever takes the most loses the oldest connection."""
+"""Limits the number and the memory of the connections that have not logged in.
+
+At a limit, the host whose connections take the most memory loses its oldest one. So a host that floods the port cannot
+keep the devices of other hosts from logging in.
+"""
 
 from __future__ import annotations
 

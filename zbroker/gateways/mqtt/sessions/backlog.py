@@ -1,4 +1,12 @@
-"""The messages that wait for one session: a list of offsets, and behind it a position in each partition."""
+"""Keeps the messages that wait for one session, because its client is absent or reads slowly.
+
+The messages are records in the log, so the backlog only lists their partitions and offsets, in the order of delivery.
+The list has a limit. Once it is full, the backlog remembers for each partition only the first offset that is not
+listed, and the session later reads the log from there. So an absent client takes little memory, however much it misses.
+
+With a limit of 2, the messages at the offsets 10, 14, 15 and 20 of `readings/0` leave 10 and 14 in `refs`, and 15 in
+`behind`. While a partition is in `behind`, `add` lists none of its messages, so they stay in order.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Who holds the saved sessions, and which session is given up at their limits. It ends no session itself."""
+"""Counts the saved sessions by user, host and client, and finds the session to give up when a limit is reached.
+
+The number and the bytes of saved sessions are limited. `admission` makes room by ending *absent* sessions, which have
+no connection. It asks here for the one whose loss hurts least: the longest absent, one without waiting messages, or the
+largest. This module ends no session itself.
+
+Each key is counted once, as it was at its last `put`. Only its size changes in between.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Which sessions are in the snapshot, and which packets wait until their session is saved."""
+"""Tracks which sessions belong in the snapshot, and has them saved when they change.
+
+A session belongs there if it outlasts its connection or has a will. Most changes are saved within a second. But a
+packet such as SUBACK promises the client a state, so it is held back until that state is saved: otherwise a fail-over
+could undo what the client was promised.
+"""
 
 from __future__ import annotations
 

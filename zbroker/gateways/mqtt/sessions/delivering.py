@@ -1,6 +1,8 @@
-"""From committed records to subscribers: who gets a message at once, who later, and in which order.
+"""Delivers committed records to the sessions that subscribe to their MQTT topics.
 
-A session gets first its unacknowledged messages again, then its backlog, and only then new messages as they come.
+A connected client with room gets a message at once. Otherwise the message goes into the session's backlog, which is
+drained when the client has room again. The order is kept: a session first gets its unacknowledged messages again, then
+its backlog, and only then new messages as they come.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""When sessions last connected, and retained messages were last cleared: what a late connection has missed."""
+"""Remembers when each session last connected, and when each retained message was last cleared.
+
+A connection can wait for a long time before the server reads it, as on a node that hangs. Meanwhile its client may have
+connected again, or a retained message may have been cleared. `stale` looks up these times, so that the old connection
+does not undo what is newer. They are kept in memory, for at least the latest `ENTRIES_MAX` names.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Bounds the memory of large packets that are still arriving. A connection is read only once its packet has a place."""
+"""Bounds the memory of large packets that are still arriving.
+
+A packet has to be in memory as a whole before it can be handled, and many clients may send large ones at once. So a
+connection first reserves the packet's size here, which is called a *place*, and is not read until it has one. A
+connection either has one place or waits for one, until `release`.
+"""
 
 from __future__ import annotations
 

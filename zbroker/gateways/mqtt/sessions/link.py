@@ -1,6 +1,8 @@
-"""The way to one connected client: the order of its packets, and how much it takes.
+"""Sends packets to one connected client, in order, and counts how many bytes still wait for it.
 
-Packets are collected until the turn ends, so that a client gets one write for many of them.
+Packets are collected until the event loop's turn ends, so that a client gets one write for many of them. A packet that
+promises a state, such as SUBACK, is *held* until that state is saved, and later packets wait behind it. The count lets
+callers stop sending messages to a client that reads slowly.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Reads the log for a session: the content of its listed messages, and the messages behind its list."""
+"""Reads a session's waiting messages from the log, when its client is ready for them.
+
+A session's backlog lists only the offsets of messages, and only up to a limit. `load` fetches the content of listed
+messages. `read_on` reads the log behind the list, and lists the further messages that match the session's
+subscriptions. Messages that retention or damage has taken meanwhile are reported as lost.
+
+A session has at most one read under way, during which its backlog's `is_loading` is set.
+"""
 
 from __future__ import annotations
 

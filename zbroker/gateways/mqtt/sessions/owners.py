@@ -1,4 +1,8 @@
-"""Who holds the retained messages. A message belongs to the client that has last published it."""
+"""Counts the retained messages by the client that has last published each, which is called its *holder*.
+
+Retained messages have limits for their number and their bytes. With these counts, `retained` gives up the messages of
+whoever has filled a limit, and spares the other devices. Each MQTT topic is counted for one holder at most.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The life of sessions: a client comes, leaves, or stays away until its session ends."""
+"""Opens, keeps and ends MQTT sessions, as their clients connect and leave.
+
+A client id of one user has at most one session, and a session at most one connection: a new connection ends the former
+one. When its client leaves, a session ends at once if its expiry interval is 0. Otherwise it is *absent*: it keeps its
+subscriptions and collects messages, until the client returns or the interval is over.
+"""
 
 from __future__ import annotations
 

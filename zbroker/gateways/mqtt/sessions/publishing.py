@@ -1,4 +1,13 @@
-"""From one client's PUBLISH to a record, and from the record's commit to the acknowledgement."""
+"""Turns one client's PUBLISH packets into records, and acknowledges each once its record is committed.
+
+Acknowledgements leave in the order in which the messages came. The session remembers the packet ids of messages with
+QoS 2, so that a repeated one is not stored again. A *simple* message has QoS 1 and no flags or properties, and takes a
+shorter path.
+
+A partition's writer pauses between batches, to save flushes. That would slow down a client that sends each message only
+after the last acknowledgement. So a client earns *credit* by sending promptly after each acknowledgement, and with
+enough credit its messages skip the pause.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Builds the active server's memory from the snapshot, and from the records that the snapshot lacks."""
+"""Rebuilds sessions and retained messages from the snapshot, when a server becomes the active one.
+
+The snapshot may be some seconds old, and the log may have lost records since, as after a restore. So saved offsets that
+no longer mean the same records are dropped, and reported. The packet ids of messages with QoS 2 that came after the
+last save, the *receipts*, are read from their records' headers, so that a client's repetition is still recognized.
+"""
 
 from __future__ import annotations
 

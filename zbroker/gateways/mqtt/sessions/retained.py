@@ -1,4 +1,11 @@
-"""The retained messages, sorted by MQTT topic, so that a filter looks only at those with its beginning."""
+"""Keeps the newest retained message of each MQTT topic, within limits, and finds those that match a filter.
+
+MQTT gives these messages to every new subscription. Their MQTT topics are kept sorted, so a filter looks only at those
+that begin as it does. When their number or their bytes exceed a limit, messages of the host that holds most are given
+up, so that one faulty device cannot push out the others'.
+
+`messages`, `_topics` and `owners` have the same MQTT topics, except while `apply` makes room.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Turns the active server's memory into values of the snapshot."""
+"""Encodes the active server's sessions, retained messages and positions as values of the snapshot.
+
+`store.saver` decides when a key is written, and calls this for its value. `restoring` does the reverse after a
+fail-over.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Sends one message to one client, and takes the client's acknowledgements."""
+"""Sends messages to a client as PUBLISH packets, and follows each until the client has acknowledged it.
+
+A message with QoS 1 or 2 stays in the session's `in_flight` under its packet id, and is sent again after a
+reconnection. The steps of QoS 2 leave only once the session is saved, so that a fail-over cannot deliver the message
+twice. A shared subscription only *lends* a message with QoS 1 to a member, and gets it back if the member leaves
+without acknowledging it.
+"""
 
 from __future__ import annotations
 

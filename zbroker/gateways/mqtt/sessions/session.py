@@ -1,4 +1,8 @@
-"""A session, a shared subscription, and what they consist of. Other modules change them."""
+"""Defines what the server remembers of a client: its session, its subscriptions, and its unacknowledged messages.
+
+A shared subscription is a session too, since messages wait for it in the same way. These classes only hold the state,
+and the other modules of this package change it.
+"""
 
 from __future__ import annotations
 

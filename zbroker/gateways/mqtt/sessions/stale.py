@@ -1,10 +1,14 @@
-"""Connections that have waited, as in a node that hung, and whose clients have gone on without them.
+"""Handles connections that have waited, as on a node that hung, and whose clients have gone on without them.
 
-A connection is stale if its client has connected again. It never gets the session, a will or an answer. The client has
-sent its messages of QoS 1 and 2 again, so only those of QoS 0 are stored.
+Served as usual, such a connection would take the session from the client's newer connection, or replace a retained
+message by an older one.
 
-A script has a new client id each time, so its closed connection is only late. There, a message is stale if it has the
-retain flag and its MQTT topic has a newer retained value.
+A connection is *stale* if its client has connected again. It never gets the session, a will or an answer. The client
+has sent its messages of QoS 1 and 2 again, so only those of QoS 0 are stored.
+
+A script has a new client id each time, so the server cannot see that it has connected again. Its closed connection is
+only *late*, and is served. There, a message is stale if it has the retain flag and its MQTT topic has a newer retained
+value.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""What the server knows of the cluster: its topics, nodes and users, and whether these let it serve."""
+"""Keeps the MQTT server's copy of the cluster's topics, nodes and users, and fetches it again whenever they change.
+
+It also checks that the topics which the server needs exist and have fitting settings. If not, `problem` says what is
+wrong and which command helps, and the server waits.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Follows one routed partition, and applies each record once. The server's own batches need no fetch as a rule."""
+"""Passes each committed record of one routed partition on to the subscribers, once and in order.
+
+That is called *applying* the record. This follower is a reader in the MQTT server, and no replica. The server still has
+the records that it has written itself, so as a rule it fetches only those of other producers. The server's own messages
+are acknowledged once they are applied, or earlier if an open transaction lies before them.
+
+All records below `offset` are applied. The follower may stop before a record until the same client's earlier records in
+other partitions are applied; see `order`.
+"""
 
 from __future__ import annotations
 

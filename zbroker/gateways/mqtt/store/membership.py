@@ -1,4 +1,8 @@
-"""The server as a member of the group `_mqtt`. The member that owns the table's partition is to be active."""
+"""Elects the active server: all nodes' MQTT servers join the consumer group `_mqtt`, which has a single partition.
+
+The member that is assigned the partition becomes active, and the others stand by. If the owner falls silent, the
+group's coordinator gives the partition to another member. A server that loses the partition ends.
+"""
 
 from __future__ import annotations
 

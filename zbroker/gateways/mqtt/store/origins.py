@@ -1,4 +1,8 @@
-"""Who has sent the messages that are not committed yet. Their records do not say that."""
+"""Remembers who has sent each message that is not committed yet, since its record does not say so.
+
+The server needs that for two things. A retained message counts towards the limits of its sender. And when uncommitted
+messages reach their limit of bytes, clients that have few of them may go on, while the one that floods has to wait.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Compares a saved position with its partition, which a restore or an old disk image may have changed."""
+"""Checks that a partition still has the records that the former MQTT server had read, and says where to read on.
+
+A restore or an old disk image can put other records at the saved offsets, and reading on would then skip messages. So a
+saved position has a fingerprint of the last record that was read, which is compared with the record that is there now.
+If they differ, the server goes on at the first record that is newer than the saved one.
+"""
 
 from __future__ import annotations
 

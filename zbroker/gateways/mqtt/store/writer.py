@@ -1,4 +1,11 @@
-"""Writes one partition: one idempotent batch at a time, with the records of all clients."""
+"""Writes the messages of all clients into one partition, as idempotent batches.
+
+At most one batch is under way, so records keep the order in which they were appended. Messages that arrive meanwhile,
+or during the short pause after a batch, share the next batch and its flush. If the topic refuses some records of a
+batch, these go to `on_refused`, and the others are written again, ahead of later ones.
+
+`end` never goes back. If the partition does, as after a start from an old disk image, the server ends.
+"""
 
 from __future__ import annotations
 
