@@ -1,4 +1,7 @@
-"""Text as editors, PowerShell and web pages leave it. Pure."""
+"""Detects a text file's Unicode encoding, and characters that only look like spaces. Pure.
+
+PowerShell and some editors save files as UTF-16, and text that was copied from a web page may have no-break spaces.
+"""
 
 from __future__ import annotations
 

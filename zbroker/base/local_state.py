@@ -1,4 +1,4 @@
-"""Where programs keep what they remember on this machine, and can do without."""
+"""Finds the folder in which zbroker's programs keep local data that they can build again, such as caches."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where the plain port listens."""
+"""Opens the listening socket of the plain port, and finds a free port number on loopback."""
 
 from __future__ import annotations
 

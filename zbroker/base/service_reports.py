@@ -1,4 +1,8 @@
-"""The marked lines by which a process tells its node of its bridges, of its certificate, and that it is alive."""
+"""Encodes and decodes the lines by which a service's process reports to the node that has started it.
+
+The node reads the process's standard output, and recognizes these lines by a mark at their beginning. They say whether
+a bridge moves records or waits, what is wrong with a server's certificate, and that the process is alive.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The temporary queues of one process, and which of them gets a message of a shared topic. Uses no network."""
+"""Keeps Celery's temporary queues, the *mailboxes*, in the memory of the process that has declared them.
+
+Celery declares such queues for commands, replies and events, and they are too many and too short-lived for a topic
+each. So all their messages travel on a few *shared topics*, and this module puts each message into the local mailboxes
+whose bindings match it. It uses no network.
+"""
 
 from __future__ import annotations
 

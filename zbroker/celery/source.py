@@ -1,4 +1,9 @@
-"""`Source`: the jobs that one channel has leased from one work queue, until Celery gets them."""
+"""Leases jobs from one work queue for one of Celery's channels, and holds them until Celery takes them.
+
+A channel may consume several queues, and asks each for as many jobs as Celery has room for. If several answer at once,
+some jobs are surplus, and should go back to other workers after `SURPLUS_SECONDS`. At most one request for jobs is open
+at a time.
+"""
 
 from __future__ import annotations
 

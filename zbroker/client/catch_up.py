@@ -1,4 +1,4 @@
-"""When a consumer group will have caught up, from two of its descriptions. Pure."""
+"""Estimates when a consumer group will have caught up, from two descriptions of it taken some time apart. Pure."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Notes which keys' records a pipeline or a bridge processes, and which fail, for its reports. Pure.
+"""Collects which keys' records an app's pipeline or a bridge has processed, and which have failed. Pure.
 
-It only collects. `RecentKeys` decides whether a few senders are to blame.
+A sample of the keys' hashes goes into the next report to the nodes. From it, a node decides whether only a few senders
+are to blame for the failures, or the program itself.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Decides which records of several partitions are the last. Pure."""
+"""Chooses the newest N records of a topic from the last records of each of its partitions. Pure.
+
+Offsets cannot be compared across partitions, so the partitions are merged by timestamp. A producer's clock may go back,
+so each record is ranked by the highest timestamp up to it: the timestamps 5, 3, 8 rank as 5, 5, 8.
+"""
 
 from __future__ import annotations
 

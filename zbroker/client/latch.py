@@ -1,6 +1,7 @@
-"""Waits for a client's thread that Ctrl-C can interrupt on every platform, and that cannot become a deadlock.
+"""Lets an application's thread wait for a client's thread, in a way that Ctrl-C can interrupt on every platform.
 
-Owns the list of the clients' threads, which must not wait for each other.
+It also refuses the waits that would be deadlocks: those on a client's own thread, as in an `on_delivery` callback, and
+all waits once gevent or eventlet has replaced Python's threads. For that, it keeps the set of the clients' threads.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""How the transport for Celery, nodes and restores know a namespace and a task. Imports no Celery."""
+"""Defines how Celery's queues and tasks appear in a cluster: the names of their topics, and a task's id in a record.
+
+The transport for Celery, the nodes and restores all need these rules, so this module imports no Celery. A *namespace*
+is the prefix of one Celery app's topics: `shop` has a work queue such as `shop.celery`, and three *shared topics* for
+commands, replies and events, such as `shop-control`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A clock for leases."""
+"""A monotonic clock for leases. It counts the time in which the machine sleeps, since a lease expires then too."""
 
 from __future__ import annotations
 

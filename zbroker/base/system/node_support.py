@@ -1,4 +1,4 @@
-"""What a node can be on this system."""
+"""Says whether a node on this operating system is fit for production, or only for development, as on Windows."""
 
 import sys
 

@@ -1,4 +1,8 @@
-"""Turns the nodes' answers to `status` into the sizes and the free space that a move is planned with."""
+"""Computes from the nodes' answers to `status` how large a topic's partitions are, and how much room each node has.
+
+The controller needs that to move the topic's replicas without filling a disk. Room that earlier moves will still fill
+does not count as free.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Looks up the records of a partition by their offsets, for `zbroker.client.positions`."""
+"""Looks up single records of a partition by their offsets, or says why an offset has no record.
+
+A program that has stored a position, such as a bridge, uses this to check that the partition still has the record that
+it read last; see `zbroker.client.positions`. The records of the last fetch are kept, since lookups lie close together,
+and often go backwards.
+"""
 
 from __future__ import annotations
 

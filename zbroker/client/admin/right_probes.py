@@ -1,4 +1,8 @@
-"""Requests that change nothing, and whose answers tell whether a user has a right. Only nodes know the rights."""
+"""Builds requests that change nothing, and whose errors show whether a user has a right on a topic.
+
+A dry run has to say whether the real request would be allowed, but only the nodes know the rights. A node checks the
+right first, so an invalid request fails with `Forbidden` without the right, and with another error otherwise.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""An outbox as the application's threads and tasks see it: its start, its end, and the waits for its upload."""
+"""Carries out the calls of a producer that concern its outbox: the start, the waits for the upload, and the end.
+
+The outbox is a local file in which the producer saves records, and from which the client's thread uploads them whenever
+the cluster can be reached. This module runs on the application's threads or tasks, and only waits for that thread.
+"""
 
 from __future__ import annotations
 

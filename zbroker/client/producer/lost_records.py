@@ -1,4 +1,8 @@
-"""Tells that a partition has lost acknowledged records, for producers with and without an outbox."""
+"""Words the warnings with which a producer or an outbox reports that acknowledged records are lost.
+
+That happens if a disk is put back to an image, if a leader fails before it has replicated a record, or if a topic is
+restored from an older backup. The producer no longer has these records, so it can only say so.
+"""
 
 from __future__ import annotations
 

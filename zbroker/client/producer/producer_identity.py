@@ -1,4 +1,7 @@
-"""The id by which partitions recognise a producer's batches."""
+"""Gets a producer id from any node, and asks again until it has one.
+
+Partitions recognize a repeated batch by this id and the batch's sequence. Once known, the id is never asked for again.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Which offset counts as committed: arithmetic over what each replica has, and nothing else."""
+"""Computes the high watermark, below which records are committed, from the offset that each replica has reached.
+
+The metadata log needs a majority of its voters, as in Raft. Any other partition needs all of its in-sync replicas.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""What a change of Kafka's configs asks of a topic. Pure. `zbroker.shared.kafka.configs` has the table of them all."""
+"""Translates between a topic's settings and the configs that Kafka's clients read and set. Pure.
+
+A config becomes the nearest setting that zbroker has. Kafka's tools expect to read back what they have set, so the
+topic also keeps a config's own text wherever the settings would not give it back. `zbroker.shared.kafka.configs` has
+the table of all configs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""One user's requests to the cluster, and the topics as that user sees them."""
+"""Sends the plain port's requests to the cluster in the name of one user, so that the nodes check that user's rights.
+
+It also caches the topics' metadata as that user sees them, until the metadata change or `TOPIC_KEPT_S` have passed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Tells a quiet partition from a partition without a leader. A fetch that waits is silent in both cases."""
+"""Finds out whether a partition without new records is only quiet, or has no leader that answers.
+
+A fetch that waits for records is silent in both cases, and a reader at the plain port would never learn of an outage.
+So while readers wait, the port *probes* each leader with a request that it has to answer at once. If that stays
+unanswered, the readers get `NotReady`.
+"""
 
 from __future__ import annotations
 

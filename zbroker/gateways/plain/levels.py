@@ -1,4 +1,8 @@
-"""Holds back the requests that older ports and nodes do not know, until the cluster has none of those."""
+"""Refuses the plain port's newer requests until the cluster's feature level shows that all nodes know them.
+
+A client may send its next request to any node's port. During an upgrade, an older port would not understand the token
+that a newer one has given out for a range, a table, a lock or a queue.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Gives out tickets: a writer's first, its next, and one for a topic's successor."""
+"""Gives out the *tickets* with which a writer at the plain port can repeat a request without storing it twice.
+
+A ticket is a token with a producer id and a counter, which is the producer epoch of the request's batches. So a leader
+recognizes a repeated request, whichever port has sent it. The client sends its ticket with a write, and gets the next
+one in the reply. If the topic is restored or created again, the ticket is carried over to the new topic.
+"""
 
 from __future__ import annotations
 

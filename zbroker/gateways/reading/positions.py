@@ -1,4 +1,8 @@
-"""A reader's position in a partition, and why it may have to jump. Pure."""
+"""Defines a gateway's position in a partition, and the gaps that make a reader jump to another position. Pure.
+
+A gateway's client keeps its own position, and may come back with it much later. By then the offset may mean another
+record, as after a start from an old disk image. So a position also has a fingerprint of the last record that was read.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Which `from` and `until` the gateways refuse. Pure."""
+"""Recognizes mistakes in the `from` and `until` of a gateway's read request. Pure.
+
+These are a time in the future, an offset beyond all records, and a timestamp that would be taken for an offset.
+"""
 
 from __future__ import annotations
 

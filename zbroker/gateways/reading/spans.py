@@ -1,4 +1,7 @@
-"""Records that were read from one partition. Pure."""
+"""Defines a *span*: the records that a gateway has read from one partition, and the position behind them. Pure.
+
+A span can be cut to a range of offsets or to a period. Its records are in the order of their offsets.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A gateway's copies of tables, and the bound on their memory. A copy is only a cache, and can be read again."""
+"""Caches copies of tables in a gateway, so that a request for one key need not read the whole compacted topic.
+
+Each user has its own copy of a table, which catches up with the topic before it answers. All copies share a limit of
+memory, at which those without a request are emptied, the least recently used first. An emptied copy is read again.
+"""
 
 from __future__ import annotations
 

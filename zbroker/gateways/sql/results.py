@@ -1,4 +1,8 @@
-"""The results that wait for their clients, and which of them goes if they take too much room."""
+"""Holds the results of SQL statements until their clients have fetched them, in memory or in a temporary file.
+
+One user's waiting results have a limit. A new result always gets its room, and those that were used least recently are
+dropped. The client of a dropped result gets an error, so it cannot take a part of the rows for all of them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The bodies of requests, in bounded memory."""
+"""Reads the bodies of HTTP requests, and unpacks gzip, within limits for each body and for all bodies together.
+
+A body counts towards the common limit from its first byte until its request is answered. Large bodies are refused at
+that limit, while small ones, such as the readings of devices, are always taken.
+"""
 
 from __future__ import annotations
 

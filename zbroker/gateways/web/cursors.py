@@ -1,4 +1,9 @@
-"""Where a page or a stream begins and ends in each of its partitions, and its way from there."""
+"""Finds where a request of `zbroker web` begins and ends in each partition, and reads its records from there.
+
+A request is for a *page*, which is one response, or for a *stream* of events. It has one cursor for each partition. The
+cursors' positions form the *bookmark* with which the client continues later. A cursor may begin with a *snapshot* of
+each key's last value. For `last=N`, the partitions are searched backwards for the newest N matching records.
+"""
 
 from __future__ import annotations
 

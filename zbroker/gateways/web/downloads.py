@@ -1,4 +1,8 @@
-"""Large responses, in bounded memory however slowly their clients read."""
+"""Limits the memory of large responses, however slowly their clients read them.
+
+Only a few pages of records are read from the cluster at a time. A response is then sent in pieces, and counts towards a
+common limit until its client has taken it. At that limit, further large responses are refused.
+"""
 
 from __future__ import annotations
 

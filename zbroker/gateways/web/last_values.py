@@ -1,4 +1,9 @@
-"""Each key's newest record or window in one partition, as a cache that a user's requests share."""
+"""Keeps each key's newest record of one partition, as a cache that one user's requests for last values share.
+
+The first request reads the whole partition, and later ones read only what is new. Among the results of a stream app's
+windows, the newest window counts, even if an older one was corrected later. The cache starts over whenever it may be
+wrong: after an erasure, when unread records were deleted, or when the log has lost records.
+"""
 
 from __future__ import annotations
 

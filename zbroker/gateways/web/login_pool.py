@@ -1,4 +1,9 @@
-"""The logins of the users who send a password, within a budget of open files."""
+"""Keeps the *logins* of `zbroker web`: each user's open clients of the cluster, which its requests share.
+
+Opening them takes handshakes, so a login is kept for a while after its last request. But each takes open files, which
+are limited. When a new user needs files, the login that has been idle for longest is closed. If all are busy, the new
+user waits briefly, and is then refused.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The last values of one request. They are fixed when the request begins, so keys may change while it is answered."""
+"""Gives one request of `zbroker web` the last value of each key, before the records that follow.
+
+These values, the *snapshot*, are fixed when the request begins, so keys may change while it is answered. The snapshot's
+end offset goes into the client's bookmark, so that a later request can deliver the remainder.
+
+After partitions were added, a key may have values in several of them. So all partitions' snapshots are taken together,
+and a value is left out if another partition has a newer one.
+"""
 
 from __future__ import annotations
 

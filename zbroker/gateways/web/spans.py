@@ -1,4 +1,8 @@
-"""Which records of a span a request wants, and their JSON. Pure."""
+"""Selects the fetched records that a request wants, by key and filter, and encodes each as a line of JSON. Pure.
+
+A *span* is the records that were read between two positions of a partition. Streams share these records, so each is
+encoded only once if they ask for the same form.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Follows the content of the services' files. Only a child process, `fingerprints`, touches the files."""
+"""Keeps fingerprints of the files that services use, so that a node notices when a running service is outdated.
+
+A service's program or its `env_file` may have changed since the service was started. The files may lie on a share that
+hangs, so only a child process, `fingerprints`, touches them. A fingerprint that is not renewed counts as unknown after
+`KNOWN_FOR_S`, and an unknown one makes no service outdated.
+"""
 
 from __future__ import annotations
 

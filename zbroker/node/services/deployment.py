@@ -1,4 +1,8 @@
-"""What `zbroker cluster deploy` has left on a node's machine, as facts for the node's findings."""
+"""Reads the files that `zbroker cluster deploy` has left on a node's machine, for the node's findings.
+
+They show whether a deployment has installed the node, and which apps a deployment has stopped. If that deployment was
+interrupted, nothing would start these apps again, so the node reports them.
+"""
 
 from __future__ import annotations
 

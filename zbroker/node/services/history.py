@@ -1,4 +1,9 @@
-"""How a service's processes have ended, and whether it counts as failing. Times are monotonic seconds."""
+"""Decides from the ends of a service's processes whether the service counts as failing. Times are monotonic seconds.
+
+A scheduled service is failing if its last run has failed. A service that should always run is failing once it has ended
+`FAILING_ENDS` times, until a process has run for long enough. Less time is enough if the last processes ended right
+after their start, as with a wrong password.
+"""
 
 from __future__ import annotations
 

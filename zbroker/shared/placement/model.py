@@ -1,4 +1,4 @@
-"""What the planner is told about nodes and topics."""
+"""Defines the input of the planner, which chooses the nodes for partitions' replicas: nodes, topics and partitions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The controller's decisions on erasures. Every function is pure, as in `topic_lifecycle`."""
+"""Checks requests to erase records or to force a compaction, and returns the metadata records for them.
+
+An erasure stays in its topic's metadata for good, so their size is limited, for each topic and for the cluster. A
+repeated request changes nothing, since an erasure is recognized by its id or its name. The replicas remove the records
+later, when they apply the metadata. Every function is pure.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The controller's decision on stopping and starting a service."""
+"""Turns a request to stop or start a service into a metadata record, which all nodes follow, also after a restart."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The controller's decision to store a view's inputs and columns with its topic."""
+"""Checks a request to store a view's *outline*, its input topics and columns, in the metadata of the view's topic.
+
+Clients then get the outline with the topic's other metadata. That is also why its size is limited.
+"""
 
 from __future__ import annotations
 

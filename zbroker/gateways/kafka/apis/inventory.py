@@ -1,4 +1,7 @@
-"""What consoles list as a matter of course: the sizes of logs, and partitions that move."""
+"""Answers Kafka's DescribeLogDirs and ListPartitionReassignments: the sizes of logs, and the partitions that move.
+
+Kafka's web consoles send both requests routinely.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The one thread that changes a database's copies. Queries take turns with it in the order in which they come."""
+"""Runs all changes to a database's copies of topics on one thread, in the order in which queries ask for them.
+
+So the queries' threads never change the copies side by side. Between two pieces of work, the thread does the upkeep.
+"""
 
 from __future__ import annotations
 

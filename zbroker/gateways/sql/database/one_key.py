@@ -1,4 +1,8 @@
-"""Has a query for one key read that key's rows from memory, instead of searching the files for them."""
+"""Lets a query for a single key read that key's rows from memory, instead of searching the Parquet files for them.
+
+A dashboard repeats such queries, as in `select avg(celsius) from ovens where _key = 'oven1'`. The result has to be
+exactly the one that the files would give, so only simple queries qualify; see `find_key`.
+"""
 
 from __future__ import annotations
 

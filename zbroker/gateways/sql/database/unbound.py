@@ -1,4 +1,8 @@
-"""A result whose columns are known, so that DuckDB need not bind its query before it runs."""
+"""Runs a query whose columns and types are known already, without making a DuckDB relation of it.
+
+A relation binds the whole query again at each step, such as counting or projecting, which costs time. `Unbound` offers
+the few operations that the SQL port needs, and DuckDB sees the query only when it runs.
+"""
 
 from __future__ import annotations
 
