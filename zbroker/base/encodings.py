@@ -1,7 +1,4 @@
-"""Detects a text file's Unicode encoding, and characters that only look like spaces. Pure.
-
-PowerShell and some editors save files as UTF-16, and text that was copied from a web page may have no-break spaces.
-"""
+"""Text as editors, PowerShell and web pages leave it. Pure."""
 
 from __future__ import annotations
 

@@ -237,14 +237,14 @@ class QueueShard:
             ledger = queue.ledger
             begun = (lease.since for source in queue.sources.values() for lease, _ in source.leases.values())
             oldest = min(begun, default=ledger.moment.run_time)
-            floors = self._floors.get(queue_id, {})
+            in_force = self._floors.get(queue_id, {})
             causes = {
-                place: queue.copier.cause_of_hold(source, floors[place][0])
+                place: queue.copier.cause_of_hold(source, in_force[place][0])
                 for source in queue.sources.values()
-                if (place := (source.topic_id, source.number)) in floors
+                if (place := (source.topic_id, source.number)) in in_force
             }
             yield QueueReport(
-                queue_id=queue_id, name=ledger.name, floors=floors, causes=causes,
+                queue_id=queue_id, name=ledger.name, floors=in_force, causes=causes,
                 workers=len(queue.workers.by_id), jobs=operations.count_jobs(queue), outcomes=dict(ledger.outcomes),
                 lost=operations.count_lost(queue), lost_ago=None if ledger.lost_at is None else now - ledger.lost_at,
                 oldest_lease=max(0, ledger.moment.run_time - oldest), is_full=ledger.is_full,
