@@ -1,4 +1,8 @@
-"""Asks where the logs of several topics end at one moment, and what open transactions hold back there."""
+"""Asks where the partitions of several topics end at one moment, so that a reader such as a query knows where to stop.
+
+An open transaction *holds back* the offsets from the last stable offset to the high watermark: nobody can read them
+yet. So each end is that range, and `may_hold_back` says whether it can have a record of a wanted period.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +26,7 @@ Listed = dict[TopicPartition, messages.ListOffsetsReply | ZBrokerError]
 
 
 def list_ends(client: Admin, topics: Sequence[messages.Topic]) -> Listed:
-    """Returns what `take_ends` rests on, which also says where each log starts."""
+    """Returns what `take_ends` depends on, which also says where each log starts."""
     partitions = [NamedPartition.of(topic, part.partition) for topic in topics for part in topic.partitions]
     return cast("Listed", run_operation(client, lambda: list_offsets(partitions))) if topics else {}
 

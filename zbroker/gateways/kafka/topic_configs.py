@@ -1,4 +1,9 @@
-"""What a change of Kafka's configs asks of a topic. Pure. `zbroker.shared.kafka.configs` has the table of them all."""
+"""Translates between a topic's settings and the configs that Kafka's clients read and set. Pure.
+
+A config becomes the nearest setting that zbroker has. Kafka's tools expect to read back what they have set, so the
+topic also keeps a config's own text wherever the settings would not give it back. `zbroker.shared.kafka.configs` has
+the table of all configs.
+"""
 
 from __future__ import annotations
 
@@ -52,8 +57,8 @@ class TopicConfigs:
         for setting, most in (("max_batch", batch_max), ("min_insync", self._settings.replicas)):
             if setting in settings:
                 settings[setting] = min(int(settings[setting]), most)
-        told = to_configs(resolve(self._topic.settings | settings, {}, ANY_NODES))
-        kept = {name: text for name, text in texts.items() if text != told[name] or text == self.defaults[name]}
+        shown_texts = to_configs(resolve(self._topic.settings | settings, {}, ANY_NODES))
+        kept = {name: text for name, text in texts.items() if text != shown_texts[name] or text == self.defaults[name]}
         return Change(settings, {name: kept.get(name) for name in wanted if name in kept | self._topic.kafka_configs})
 
 

@@ -1,4 +1,9 @@
-"""Where a page or a stream begins and ends in each of its partitions, and its way from there."""
+"""Finds where a request of `zbroker web` begins and ends in each partition, and reads its records from there.
+
+A request is for a *page*, which is one response, or for a *stream* of events. It has one cursor for each partition. The
+cursors' positions form the *bookmark* with which the client continues later. A cursor may begin with a *snapshot* of
+each key's last value. For `last=N`, the partitions are searched backwards for the newest N matching records.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +68,7 @@ class Cursor:
         progress = self.progress
         choices = self._choices
         if self._snapshots.is_wanted(progress):
-            await self._snapshots.rest(self.reader.topic, self.reader.partition)
+            await self._snapshots.remaining(self.reader.topic, self.reader.partition)
         if choices.until is not None and progress.end == NONE:
             progress.end = await self._find_end(choices.until)
         if self._passed_from is not None and progress.position is not None:
@@ -91,7 +96,7 @@ class Cursor:
     async def read(self, count_max: int, size: int = FETCH_BYTES, *, wait: bool = False) -> Span:
         """Returns the next wanted records. The cursor stays where it is until `move_to`."""
         if self.progress.snapshot_end != NONE:
-            span = await self._snapshots.rest(self.reader.topic, self.reader.partition)
+            span = await self._snapshots.remaining(self.reader.topic, self.reader.partition)
             if self._has_snapshot_gaps:
                 span = Span(span.entries, span.position, is_last=span.is_last)
             self._has_snapshot_gaps = True

@@ -1,4 +1,8 @@
-"""Large responses, in bounded memory however slowly their clients read."""
+"""Limits the memory of large responses, however slowly their clients read them.
+
+Only a few pages of records are read from the cluster at a time. A response is then sent in pieces, and counts towards a
+common limit until its client has taken it. At that limit, further large responses are refused.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ class Downloads:
         self._page_requests = 0
 
     @contextlib.asynccontextmanager
-    async def page_turn(self, users_pages: asyncio.Semaphore) -> AsyncIterator[None]:
+    async def page_permit(self, users_pages: asyncio.Semaphore) -> AsyncIterator[None]:
         """Waits until a user may read a page. Raises `Overloaded` if too many requests wait."""
         if self._page_requests >= PAGE_REQUESTS_MAX:
             raise Overloaded(f"{PAGE_REQUESTS_MAX} requests for pages are waiting already; try again")

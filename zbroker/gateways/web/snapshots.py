@@ -1,4 +1,11 @@
-"""The last values of one request. They are fixed when the request begins, so keys may change while it is answered."""
+"""Gives one request of `zbroker web` the last value of each key, before the records that follow.
+
+These values, the *snapshot*, are fixed when the request begins, so keys may change while it is answered. The snapshot's
+end offset goes into the client's bookmark, so that a later request can deliver the remainder.
+
+After partitions were added, a key may have values in several of them. So all partitions' snapshots are taken together,
+and a value is left out if another partition has a newer one.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +40,7 @@ class Snapshots:
         """Returns whether a reader has yet to get last values from a partition."""
         return self._choices.last_values if progress.position is None else progress.snapshot_end != NONE
 
-    async def rest(self, topic: Topic, partition: int) -> Span:
+    async def remaining(self, topic: Topic, partition: int) -> Span:
         """Returns the last values that the reader lacks. The first call sets the positions and ends in the bookmark."""
         progress = self._choices.bookmark.partitions_of(topic)[partition]
         async with self._lock:

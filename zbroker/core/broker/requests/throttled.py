@@ -1,4 +1,6 @@
-"""The writes, fetches and jobs of a user with a rate, as requests for its buckets.
+"""Makes the writes, fetches and job requests of a user with a rate limit wait in that user's token buckets.
+
+It gives each request its cost in bytes, its deadline, and what happens at that deadline:
 
 request                      waits at most                       and then
 a write                      half of its timeout, and 5 s        is refused with `Overloaded`, so it comes again
@@ -75,8 +77,10 @@ def add_work(
         start(to)
         return
     request.max_bytes = min(request.max_bytes, max(bucket.rate // CHUNKS_A_SECOND, REQUEST_BYTES))
-    turn = Request(REQUEST_BYTES, 0, now + WORK_WAIT_MS, partial(start, replace(to, screen=count)), start_without_jobs)
-    bucket.add((to.client, request.queue, request.worker_id), turn, now)
+    waiting = Request(
+        REQUEST_BYTES, 0, now + WORK_WAIT_MS, partial(start, replace(to, screen=count)), start_without_jobs
+    )
+    bucket.add((to.client, request.queue, request.worker_id), waiting, now)
 
 
 def as_slowed(to: RequestContext) -> RequestContext:

@@ -1,4 +1,9 @@
-"""The life of sessions: a client comes, leaves, or stays away until its session ends."""
+"""Opens, keeps and ends MQTT sessions, as their clients connect and leave.
+
+A client id of one user has at most one session, and a session at most one connection: a new connection ends the former
+one. When its client leaves, a session ends at once if its expiry interval is 0. Otherwise it is *absent*: it keeps its
+subscriptions and collects messages, until the client returns or the interval is over.
+"""
 
 from __future__ import annotations
 
@@ -90,8 +95,8 @@ class Presence:
         session.absent_since = self._clock.now()
         session.to_repeat.clear()
         session.backlog.unload()
-        for turn in session.retained_turns.values():
-            turn.messages = None
+        for cursor in session.retained_cursors.values():
+            cursor.messages = None
         lenders = self._sending.give_back(session)
         self._subscriptions.on_presence(session)
         self._wills.on_left(session, departure)

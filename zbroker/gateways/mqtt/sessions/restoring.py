@@ -1,4 +1,9 @@
-"""Builds the active server's memory from the snapshot, and from the records that the snapshot lacks."""
+"""Rebuilds sessions and retained messages from the snapshot, when a server becomes the active one.
+
+The snapshot may be some seconds old, and the log may have lost records since, as after a restore. So saved offsets that
+no longer mean the same records are dropped, and reported. The packet ids of messages with QoS 2 that came after the
+last save, the *receipts*, are read from their records' headers, so that a client's repetition is still recognized.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ from zbroker.gateways.mqtt.sessions.session import (
     PACKET_ID_MAX,
     RELEASED,
     Delivery,
-    RetainedTurn,
+    RetainedCursor,
     Session,
     Subscription,
 )
@@ -145,7 +150,7 @@ class Restoring:
             subscription = Subscription(one.options, (one.identifier,) if one.identifier else (), starts)
             parts.subscriptions.add(session, one.filter, subscription)
             if one.retained_after is not None:
-                parts.subscriptions.add_retained_turn(session, one.filter, RetainedTurn(one.retained_after, {}))
+                parts.subscriptions.add_retained_cursor(session, one.filter, RetainedCursor(one.retained_after, {}))
         for share in session.shares.values():  # in case the former server has ended before it could save the share
             share.known_below = share.known_below or session.known_below
         if self._has_history:
@@ -195,6 +200,6 @@ class Restoring:
     def _message_of(self, topic: bytes, saved: SavedMessage) -> Message:
         message = Message(NO_REF, saved.timestamp, topic, saved.payload, saved.headers)
         read_headers(message, is_own=False)
-        message.is_stray = saved.is_stray
+        message.is_refused_will = saved.is_refused_will
         message.saved_ref = saved.place, -1 if self._is_lost(saved) else saved.offset
         return message
