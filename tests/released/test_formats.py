@@ -17,7 +17,7 @@ from zbroker.errors import DataFolderError, UnsupportedVersion
 from zbroker.node.disk.data_folder import DataFolder
 from zbroker.protocol.features import ADDED, MIN_LEVEL
 from zbroker.shared.security.keys import cluster_key, read_key
-from zbroker.streams.task.progress import NEWEST_FORMAT
+from zbroker.streams.task.progress import FORMAT
 from zbroker.streams.worker.sqlite_store import SqliteStore
 
 
@@ -64,11 +64,9 @@ def test_a_newer_key_file_is_not_called_damaged(tmp_path):
 
 def test_newer_local_state_is_not_deleted_as_damaged(tmp_path):
     database = sqlite3.connect(tmp_path / "task.sqlite")
-    database.executescript(f"PRAGMA user_version = {NEWEST_FORMAT + 1}; CREATE TABLE state (other BLOB);")
+    database.executescript(f"PRAGMA user_version = {FORMAT + 1}; CREATE TABLE state (other BLOB);")
     database.close()
     before = snapshot_of(tmp_path)
-    with pytest.raises(
-        AppFailed, match=f"has format {NEWEST_FORMAT + 1}, and this zbroker knows up to {NEWEST_FORMAT}"
-    ):
+    with pytest.raises(AppFailed, match=f"has format {FORMAT + 1}, and this zbroker knows up to {FORMAT}"):
         SqliteStore(tmp_path / "task.sqlite")
     assert snapshot_of(tmp_path) == before

@@ -12,7 +12,7 @@ from zbroker.cli.commands.app import list_apps
 from zbroker.errors import AppFailed, Forbidden, InvalidApp
 from zbroker.streams import AppAdmin
 from zbroker.streams.task import partition
-from zbroker.streams.task.progress import NEWEST_FORMAT, Progress, Skip
+from zbroker.streams.task.progress import FORMAT, Progress, Skip
 from zbroker.streams.worker.registry import PIPELINES_MAX, PipelineEntry
 
 ENTRY = msgspec.json.encode(PipelineEntry("owner", {"main": "fingerprint"}, {}, {}))
@@ -79,7 +79,7 @@ def test_a_newer_registration_is_not_taken_for_damage_and_an_older_one_is_read(l
     fields = msgspec.json.decode(ENTRY)
     for added in ("format", "software", "outlines"):
         del fields[added]
-    newer = app_with(lab, (b"main", msgspec.json.encode({"format": NEWEST_FORMAT + 1})))
+    newer = app_with(lab, (b"main", msgspec.json.encode({"format": FORMAT + 1})))
     older = app_with(lab, (b"main", msgspec.json.encode(fields)))
     assert admin.describe_app(older).pipelines == ("main",)
     with pytest.raises(AppFailed, match="format") as refused:

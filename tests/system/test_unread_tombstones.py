@@ -120,7 +120,7 @@ def test_a_silent_coordinator_is_not_taken_for_one_without_groups(monkeypatch):
     site = Site()
     site.commit("busy", 1)
     site.write(b"k", None)
-    floors = site.leader.broker.replica_manager.group_floors
+    floors = site.leader.broker.replica_manager.unread_tombstones
     silent = (partition_of("busy", len(site.invariants.metadata.topic_by_name(TOPIC).partitions)) + 1) % 6
     answer = floors.answer
     floors.answer = lambda request, *rest: request.shard == silent or answer(request, *rest)

@@ -33,16 +33,20 @@ class _LacksTombstones(Exception):
 
 
 def verify_share(folder: BackupFolder, manifest: Manifest) -> None:
-    """Reads the files whose turn it is, and those that are known to be damaged or are too short. Marks the damaged."""
+    """Reads the files that have waited longest, and those that are known to be damaged or are too short.
+
+    Marks the files that turn out to be damaged.
+    """
     files = [(copy, file) for copy in manifest.copies() for file in copy.files]
-    turn = max((file.turn for _, file in files), default=0) + 1
+    last_place = max((file.check_order for _, file in files), default=0) + 1
     for _, file in files:
-        file.turn = file.turn or turn  # new files queue at the end, or they could keep all others waiting
+        # New files queue at the end, or they could keep all others waiting.
+        file.check_order = file.check_order or last_place
     left = CHECKED_BYTES
-    for copy, file in sorted(files, key=lambda one: one[1].turn):
+    for copy, file in sorted(files, key=lambda one: one[1].check_order):
         if left > 0:
             left -= file.size + FILE_COST
-            file.turn = turn + 1
+            file.check_order = last_place + 1
         elif not file.is_damaged and not folder.find_shortage(copy, file):
             continue
         file.is_damaged = bool(_find_damage(folder, copy, file))

@@ -1,7 +1,7 @@
 """Finds the records of a copy that a forced compaction removes: those that a later record with their key replaces.
 
-A view forces a compaction once it has followed an erasure. A leader may wait half an hour for its turn, so a backup
-does not wait for the nodes.
+A view forces a compaction once it has followed an erasure. A leader may wait half an hour for its time slot, so a
+backup does not wait for the nodes.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ class Log:
     topic: Topic
     records: list[list]
     log_starts: dict[int, int]
-    floor: int = EARLIEST
+    complete_from: int = EARLIEST
     emptyings: int = 0
     archive: str = ""
     emptied: set[int] = field(default_factory=set)
@@ -183,8 +183,8 @@ class SimulatedSite:
         topic = Topic(name="input", topic_id=next(self._ids), partitions=[Partition(partition=n) for n in numbers])
         self._log = Log(topic, [[] for _ in numbers], dict.fromkeys(numbers, 0))
 
-    def floor(self):
-        return max(self._log.floor, -FOREVER)
+    def complete_from(self):
+        return max(self._log.complete_from, -FOREVER)
 
     def send(self, record):
         self._log.records[record.partition].append(record._replace(arrival=self._clock()))
@@ -195,7 +195,7 @@ class SimulatedSite:
         gone = log.records[number][log.log_starts[number] :][:count]
         log.log_starts[number] += count
         log.emptied.discard(number)
-        log.floor = max(log.floor, min(max(one.time for one in gone), gone[-1].arrival) + 1)
+        log.complete_from = max(log.complete_from, min(max(one.time for one in gone), gone[-1].arrival) + 1)
 
     def erase(self, erased):
         log = self._log
@@ -219,10 +219,10 @@ class SimulatedSite:
     def afresh(self):
         log = self._log
         for view in self._views.values():
-            view.note = msgspec.json.encode(view.stored.with_floor(log.topic, log.floor))
+            view.note = msgspec.json.encode(view.stored.with_loss(log.topic, log.complete_from))
         log.log_starts = dict(enumerate(map(len, log.records)))
         log.emptied = {number for number, start in log.log_starts.items() if start}
-        log.floor = EARLIEST
+        log.complete_from = EARLIEST
         log.emptyings += 1
 
     def run(self, name, factor, *, restarts):

@@ -9,7 +9,7 @@ from support.views import TODAY
 
 from zbroker.client.admin.admin import run_operation
 from zbroker.client.admin.operations import delete_records
-from zbroker.operations.consequences.final_views import store_floors
+from zbroker.operations.consequences.final_views import store_losses
 from zbroker.protocol.unreadable import VOID
 from zbroker.shared.topics import DAY
 
@@ -50,7 +50,7 @@ def test_final_rows_stay(site, is_running):
     running.settle()
     site.admin.delete_records(site.t, 0, 2)
     progress = running.worker._jobs[site.v].view.progress
-    running.until(lambda: max(progress.final_rows.floors.values()) > 0)
+    running.until(lambda: max(progress.final_rows.complete_from.values()) > 0)
     if not is_running:
         running.worker.close()
     run_operation(site.admin, partial(delete_records, site.t, 0, 5, VOID))
@@ -79,7 +79,7 @@ def test_final_rows_stay_when_the_emptied_topic_loses_records(site):
     send(site, 1, 8, 8)
     site.refresh(DAILY, each="day")
     site.admin.delete_records(site.t, 0, 1)
-    run_operation(site.admin, partial(store_floors, [site.t]))  # as `--afresh` does, for a view that is stopped
+    run_operation(site.admin, partial(store_losses, [site.t]))  # as `--afresh` does, for a view that is stopped
     run_operation(site.admin, partial(delete_records, site.t, 0, 2, VOID))
     send(site, 7, 20, 8, 0)
     for start in (2, 3):

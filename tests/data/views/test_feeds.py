@@ -228,7 +228,7 @@ def test_retention_during_the_extension_takes_only_the_deleted_records(site, sen
     copy.finish()
     assert (copy.numbers(), sorted(copy.added)) == (list(range(4, 10)), [0, *range(4, 10)])
     assert copy.feed.missing_ends == {0: 4}
-    assert at(3) < copy.feed.floor <= at(4)
+    assert at(3) < copy.feed.complete_from <= at(4)
 
 
 def test_an_extension_learns_what_the_topic_has_deleted_before_the_copy(site, send, open_copy):
@@ -239,7 +239,7 @@ def test_an_extension_learns_what_the_topic_has_deleted_before_the_copy(site, se
     site.admin.delete_records(site.t, 0, 4)
     copy.read()
     copy.reach(0)
-    assert at(3) < copy.feed.floor <= at(4)
+    assert at(3) < copy.feed.complete_from <= at(4)
 
 
 def test_an_earlier_period_has_only_the_newest_versions_of_its_rows(site, servers, open_copy):

@@ -13,7 +13,7 @@ from zbroker.data.views.calendar import Calendar
 from zbroker.data.views.covered_rows import cover_of, open_covers, read_row
 from zbroker.data.views.definition import NOTE_MAX, digest_of
 from zbroker.data.views.early_records import Early, joined, without_lost
-from zbroker.data.views.final_rows import FLOORS_MAX, FinalRows
+from zbroker.data.views.final_rows import INPUTS_MAX, FinalRows
 from zbroker.data.views.grid import Grid, local_period_at
 from zbroker.formats.zones import parse_zone
 from zbroker.protocol.erasures import make_erasure
@@ -53,8 +53,8 @@ def test_what_a_view_stores_fits_into_an_offset_whatever_the_clocks_say():
     far = 10**15
     early = joined([Early(far, far + 1, 2**bits) for bits in range(50)], 0)
     early = joined([*early, *without_lost([Early(far - 9, far, far)], 9, far - 5)], 0)
-    floors = {digest_of(number): far for number in range(FLOORS_MAX)} | {"unkeyed": EARLIEST}
-    stored = FinalRows(floors, digest_of(0), far, digest_of(1), far, "x" * 64, far, early)
+    complete_from = {digest_of(number): far for number in range(INPUTS_MAX)} | {"unkeyed": EARLIEST}
+    stored = FinalRows(complete_from, digest_of(0), far, digest_of(1), far, "x" * 64, far, early)
     assert len(msgspec.json.encode(stored)) <= NOTE_MAX
 
 

@@ -21,7 +21,7 @@ from zbroker.data.views import covered_rows, finality, periods
 from zbroker.data.views.final_rows import FinalRows
 from zbroker.data.views.grid import Grid
 from zbroker.formats.times import now_ms
-from zbroker.operations.consequences.final_views import store_floors
+from zbroker.operations.consequences.final_views import store_losses
 from zbroker.protocol.unreadable import VOID
 
 SEEDS, USUAL_SEEDS = 1000, 40
@@ -49,7 +49,7 @@ MISTAKES = {
     "a view forgets the records of a clock that was ahead": (finality, "joined", lambda *_: ()),
     "an erasure covers the rows that it only cuts": (Grid, "rows_within", Grid.rows_seeing),
     "rows stay reopened after later records have expired": (covered_rows, "_has_all_since", lambda *_: True),
-    "only the topic knows what has expired": (FinalRows, "lost_until", lambda _, inputs: inputs[0].floor),
+    "only the topic knows what has expired": (FinalRows, "lost_until", lambda _, inputs: inputs[0].complete_from),
     "an expiry hides --afresh": (finality, "may_have_emptied", lambda source, *_: source.is_replaced),
 }
 
@@ -96,7 +96,7 @@ class RealSite:
         self._site.create(partitions=self._partitions)
         self._renew_producer()
 
-    def floor(self):
+    def complete_from(self):
         lost = [end.removed_until + 1 for end in self._ends() if end.log_start_offset and end.removed_until != VOID]
         return max(lost, default=-FOREVER)
 
@@ -125,7 +125,7 @@ class RealSite:
         self._renew_producer()
 
     def afresh(self):
-        self._run(store_floors, [self._site.t])
+        self._run(store_losses, [self._site.t])
         for number, end in enumerate(self._ends()):
             if end.offset > end.log_start_offset:
                 self._run(delete_records, self._site.t, number, end.offset, VOID)

@@ -159,7 +159,7 @@ def test_a_view_with_an_archive_goes_on_after_its_topic_was_created_again(site, 
     running.settle()
     assert totals(site) == [3, 12 if has_new_record else 8]
     [feed] = running.worker._feeds._feeds.values()
-    assert feed.floor <= site.records("T")[0].arrival + 1  # so a later start makes no further period final
+    assert feed.complete_from <= site.records("T")[0].arrival + 1  # so a later start makes no further period final
 
 
 @pytest.mark.parametrize("each", [None, "day"])

@@ -12,7 +12,7 @@ from zbroker.client.records import ClusterDescription, Finding, NodeDescription,
 from zbroker.core.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS
 from zbroker.operations.notify import tracker
 from zbroker.operations.notify.problems import observe_cluster
-from zbroker.operations.notify.witnesses import Witnesses
+from zbroker.operations.notify.reporting_nodes import ReportingNodes
 
 CHECKS = {check.code: check for check in (*CLUSTER_CHECKS, *NODE_CHECKS)}
 HOSTS = {"n1": "hall", "n2": "store", "n3": "office", "n4": "office"}
@@ -39,7 +39,7 @@ def described(*names):
 
 
 def seen(*names):
-    return observe_cluster(described(*names), Witnesses(), "office", expects_findings=True, services=SERVICES)
+    return observe_cluster(described(*names), ReportingNodes(), "office", expects_findings=True, services=SERVICES)
 
 
 def grouped(*names):

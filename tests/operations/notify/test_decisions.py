@@ -28,11 +28,11 @@ from zbroker.operations.notify.problems import (
     observe_url,
 )
 from zbroker.operations.notify.readers import SilenceReader
+from zbroker.operations.notify.reporting_nodes import KNOWN_TO_ALL, KNOWN_TO_SUBJECT, ReportingNodes
 from zbroker.operations.notify.reports import by_urgency, report
 from zbroker.operations.notify.sender import Sender
 from zbroker.operations.notify.silence import SilenceDetector
 from zbroker.operations.notify.tracker import ProblemTracker
-from zbroker.operations.notify.witnesses import KNOWN_TO_ALL, KNOWN_TO_SUBJECT, Witnesses
 from zbroker.protocol.erasures import make_erasure
 
 AFTER_S = 120
@@ -50,9 +50,11 @@ ONE_COPY = Finding("one_copy", "", "there is only one replica of sales", "", Fal
 NO_CONTROLLER = Finding("no_controller", "", "there is no controller", "zbroker cluster accept-loss", True)
 
 
-def cluster(*findings, controller="node1", can_lose=1, nodes=(), witnesses=None, services=()):
+def cluster(*findings, controller="node1", can_lose=1, nodes=(), reporting_nodes=None, services=()):
     described = ClusterDescription("id", "hall", controller, 0, nodes, findings=findings, can_lose=can_lose)
-    return observe_cluster(described, witnesses or Witnesses(), "office", expects_findings=True, services=services)
+    return observe_cluster(
+        described, reporting_nodes or ReportingNodes(), "office", expects_findings=True, services=services
+    )
 
 
 WELL = cluster()
@@ -374,13 +376,16 @@ def test_each_further_unreadable_key_is_told_once(app):
 
 
 def test_a_dead_node_does_not_hold_open_what_began_after_its_death(site):
-    witnesses = Witnesses()
-    site.run(5 * MINUTE, cluster(Finding("queue_full", "jobs", "full", "", True), nodes=DEAD, witnesses=witnesses))
-    site.run(5 * MINUTE, cluster(nodes=DEAD, witnesses=witnesses))
+    reporting_nodes = ReportingNodes()
+    site.run(
+        5 * MINUTE,
+        cluster(Finding("queue_full", "jobs", "full", "", True), nodes=DEAD, reporting_nodes=reporting_nodes),
+    )
+    site.run(5 * MINUTE, cluster(nodes=DEAD, reporting_nodes=reporting_nodes))
     assert site.titles == ["queue_full jobs", "resolved: queue_full jobs"]
 
 
-def test_the_codes_with_known_witnesses_exist():
+def test_the_codes_with_known_reporting_nodes_exist():
     codes = {check.code for check in CLUSTER_CHECKS + NODE_CHECKS}
     assert (KNOWN_TO_ALL | KNOWN_TO_SUBJECT) - codes == {"unreachable"}
 

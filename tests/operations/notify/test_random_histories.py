@@ -14,8 +14,8 @@ from zbroker.operations.notify import sender
 from zbroker.operations.notify.context import Context, NotifySettings
 from zbroker.operations.notify.pacing import STAND_ASIDE_S, Pacer
 from zbroker.operations.notify.problems import observe_cluster, observe_outage
+from zbroker.operations.notify.reporting_nodes import ReportingNodes
 from zbroker.operations.notify.splitting import NotDelivered, Refused, Splitter
-from zbroker.operations.notify.witnesses import Witnesses
 
 STEP_S = 10
 NODES = ("hall", "store", "office")
@@ -82,7 +82,7 @@ class Copy:
     def __init__(self, plant, node):
         self.node = node
         self.context = Context(plant.settings, None, len, len, "plant")
-        self.witnesses = Witnesses()
+        self.reporting_nodes = ReportingNodes()
         self.routes = [Route(plant, self, url) for url in plant.urls]
 
 
@@ -139,7 +139,7 @@ class Plant:
             copy.context.cluster_id = "id" if node in up else None
             seen = observe_outage("timed out")
             if node in up:
-                seen = observe_cluster(cluster, copy.witnesses, node, expects_findings=True)
+                seen = observe_cluster(cluster, copy.reporting_nodes, node, expects_findings=True)
             for route in copy.routes:
                 route.sender.observe(seen, self.now)
                 route.sender.step()
@@ -205,7 +205,7 @@ def count_all_as_named(splitter, items, compose, send_first=Splitter.send_first)
     ("owner", "method", "mistake", "noticed"),
     [
         (Splitter, "send_first", count_all_as_named, "committed but not named"),
-        (Witnesses, "observe", lambda *_: lambda *_: True, "resolved while it lasts"),
+        (ReportingNodes, "observe", lambda *_: lambda *_: True, "resolved while it lasts"),
         pytest.param(Pacer, "should_hand_over", lambda *_: False, "never told", marks=pytest.mark.long),
     ],
 )

@@ -13,8 +13,8 @@ from zbroker.core.metadata.health.node_checks import FailingPart, NodeFacts
 from zbroker.core.metadata.health.queue_report import QueueReport
 from zbroker.operations.notify.ledger_format import StoredItem, from_stored, to_stored
 from zbroker.operations.notify.problems import ProblemId, observe_cluster
+from zbroker.operations.notify.reporting_nodes import ReportingNodes
 from zbroker.operations.notify.tracker import Entry, ProblemTracker
-from zbroker.operations.notify.witnesses import Witnesses
 
 
 class ReleasedEntry(NamedTuple):
@@ -67,7 +67,7 @@ class Site:
     def show(self, found):
         """Returns the kinds of the messages in an hour with a finding."""
         described = ClusterDescription("id", "hall", "node1", 0, (), findings=(found,), can_lose=1)
-        seen, kinds = observe_cluster(described, Witnesses(), "office", expects_findings=True), []
+        seen, kinds = observe_cluster(described, ReportingNodes(), "office", expects_findings=True), []
         for _ in range(12):
             self.now += 300
             self.tracker.observe(seen, self.now, datetime.fromtimestamp(self.now, UTC))

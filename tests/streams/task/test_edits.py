@@ -6,7 +6,7 @@ from support.tools import library
 
 from zbroker.streams import App, AppFailed, count, fold, hopping, least, session, total, tumbling
 from zbroker.streams.simulation import START
-from zbroker.streams.task.progress import NEWEST_FORMAT
+from zbroker.streams.task.progress import FORMAT
 
 REQUESTS = 12
 """Enough for a record to pass two stages."""
@@ -113,10 +113,10 @@ def test_the_bytecode_of_another_python_is_no_edit(monkeypatch):
 
 
 def test_a_batch_of_a_newer_format_stops_its_receiver(monkeypatch):
-    monkeypatch.setattr("zbroker.streams.task.sink.FORMAT", NEWEST_FORMAT + 1)
+    monkeypatch.setattr("zbroker.streams.task.sink.FORMAT", FORMAT + 1)
     with (
         ovens().simulate() as test,
-        pytest.raises(AppFailed, match=f"batch at offset 0 has format {NEWEST_FORMAT + 1}"),
+        pytest.raises(AppFailed, match=f"batch at offset 0 has format {FORMAT + 1}"),
     ):
         test.send("in", {"oven": "a", "celsius": 180})
 

@@ -214,7 +214,7 @@ def test_state_of_a_newer_format_stops_the_task_before_it_writes(monkeypatch: py
     test = counter().simulate()
     test.send("in", 1, "k")
     written = len(commit_log(test).batches)
-    monkeypatch.setattr("zbroker.streams.task.progress.NEWEST_FORMAT", 0)
+    monkeypatch.setattr("zbroker.streams.task.progress.FORMAT", 0)
     test.crash()
     with pytest.raises(AppFailed, match="has format 6, and this zbroker knows up to 0"):
         test.send("in", 2, "k")

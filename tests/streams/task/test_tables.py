@@ -191,7 +191,6 @@ def test_state_of_an_earlier_version_keeps_its_rule_and_its_warning(source, monk
     source(app).key(everything).aggregate(n=greatest("n")).to_table("out")
     with monkeypatch.context() as patch:
         patch.setattr("zbroker.streams.task.task.FORMAT", 5)
-        patch.setattr("zbroker.streams.task.task.NEWEST_FORMAT", 5)
         test = app.simulate()
         send(test, a=9)
     test.crash()

@@ -188,7 +188,7 @@ def _admin_of(program: App, servers: str | None) -> AppAdmin:
 
 
 def _discard_results(program: App, servers: str | None, *, yes: bool) -> None:
-    from zbroker.operations.consequences.final_views import store_floors
+    from zbroker.operations.consequences.final_views import store_losses
     from zbroker.streams.afresh import FreshStart
 
     with _admin_of(program, servers) as admin:
@@ -202,7 +202,7 @@ def _discard_results(program: App, servers: str | None, *, yes: bool) -> None:
         if plan.changes() and not yes:
             confirm(lambda: "discard these for good, and compute the results again?")
             plan = FreshStart(admin, program.pipelines())  # the answer may have taken any time
-        admin._run(store_floors({topic for pipeline in program.pipelines() for topic in pipeline.outputs}))
+        admin._run(store_losses({topic for pipeline in program.pipelines() for topic in pipeline.outputs}))
         plan.apply()
 
 

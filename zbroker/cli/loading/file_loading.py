@@ -49,7 +49,7 @@ def load(
     """Sends the whole input.
 
     Args:
-        checked: is told how many bytes are checked.
+        checked: is called with how many bytes are checked.
         once: the sender again, if it leaves out the loaded rows.
 
     Raises:

@@ -1,6 +1,7 @@
 """A consumer's options: as people write them, and as its parts take them (`ConsumerSettings`, `GroupSettings`).
 
-Pure but for the clock, which a `timedelta` needs, and by which a time in seconds is told from one in milliseconds.
+Pure but for the clock, which a `timedelta` needs, and by which a time in seconds is distinguished from one in
+milliseconds.
 """
 
 from __future__ import annotations

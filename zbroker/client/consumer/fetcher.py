@@ -13,8 +13,8 @@ without a group every partition of its topics, of those that come to match at `s
 in a group      what `open` names, until `close`                           where `open` says
 =============== ========================================================== ==========================================
 
-A topic that matched a pattern and is gone is forgotten once the application has had its records. Only a note stays, for
-`GONE_TOPICS_KEPT`: the topic may come back with the right to read it, or be created again.
+A topic that matched a pattern and is gone is forgotten once the application has had its records. Only an entry stays,
+for `GONE_TOPICS_KEPT`: the topic may come back with the right to read it, or be created again.
 """
 
 from __future__ import annotations

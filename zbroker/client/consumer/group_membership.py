@@ -77,11 +77,11 @@ class GroupMembership:
         """Topic ids of what is held, what is being released among it."""
         self.releasing: set[TopicPartition] = set()
         self.on_assignment_change: Callable[[dict[TopicPartition, str], list[TopicPartition], float], None]
-        """Told of partitions that are gained, with their topics' ids, and of those to be released."""
+        """Called with partitions that are gained, with their topics' ids, and of those to be released."""
         self.on_removed: Callable[[ZBrokerError, float], None]
-        """Told that the member is out, and why; it holds nothing any more."""
+        """Called with the reason when the member is out; it holds nothing any more."""
         self.on_left: Callable[[], None]
-        """Told that it has left, or that its time for that is up."""
+        """Called when it has left, or when its time for that is up."""
         self.is_spare = False
         """Whether other members have every partition of its topics."""
         self._was_member = False

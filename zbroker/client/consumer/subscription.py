@@ -460,8 +460,8 @@ class SubscriptionState:
     def repeat_event(self, event: RebalanceEvent) -> None:
         """`on_assigned` was interrupted: the next call runs it again."""
         with self._lock:
-            told = {tp for one in self.events.queue if one.kind == "assigned" for tp in one.partitions}
-            partitions = [tp for tp in event.partitions if tp not in told and self.get_owned(tp) is not None]
+            assigned = {tp for one in self.events.queue if one.kind == "assigned" for tp in one.partitions}
+            partitions = [tp for tp in event.partitions if tp not in assigned and self.get_owned(tp) is not None]
             if partitions:
                 self.events.queue.appendleft(RebalanceEvent("assigned", partitions))
 

@@ -3,7 +3,7 @@
 Does no I/O, and reads no clock. Every consumer with a group and `auto_commit=False` has a `TransactionInput`.
 
 A record is *uncommitted* from when it is handed out until a commit that covers it is known to have succeeded. The
-subscription keeps the offsets of these records. Exactly-once processing rests on two rules:
+subscription keeps the offsets of these records. Exactly-once processing depends on two rules:
 
 1. A block commits only a partition's first uncommitted records, without a gap. A block that names its records is
    checked record by record. `commit_offsets` names only offsets, so after a failed block it is admitted only where it

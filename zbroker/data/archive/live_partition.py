@@ -83,7 +83,7 @@ class LivePartition(FileGaps):
         reader = LogReader(self._client, history.topic, history.partition, offsets.start, lambda _: None, period=period)
         return any(map(period.select, reader.pieces(offsets.stop)))
 
-    def note_damage(self, offsets: range, generation: int, header: BatchHeader | None) -> None:
+    def add_damage_gap(self, offsets: range, generation: int, header: BatchHeader | None) -> None:
         """Adds the gap of offsets that cannot be read. `header` is that of their batch, if it can be read."""
         gap = Gap(self.history.partition, generation, offsets, "damaged")
         self.gaps.append(gap)
@@ -91,7 +91,7 @@ class LivePartition(FileGaps):
             first = header.timestamp_of(0)
             self._known_times[gap] = (first, max(first, header.max_timestamp))
 
-    def note_removed(self, offsets: range, generation: int) -> bool:
+    def add_compacted_gap(self, offsets: range, generation: int) -> bool:
         """Adds the gap of offsets in which compaction has removed records, if that matters. Returns whether it does."""
         if self.needs_versions:
             self.gaps.append(Gap(self.history.partition, generation, offsets, "compacted"))

@@ -20,7 +20,7 @@ from zbroker.base.text import format_count
 from zbroker.data.archive.columns import Layout
 from zbroker.data.archive.conversion import NO_COLUMN
 from zbroker.data.archive.coverage import Gap
-from zbroker.data.queries.scope import Rows
+from zbroker.data.queries.scope import SqlWithParameters
 from zbroker.data.queries.statement import identifier
 from zbroker.formats.record_json import VALUE
 from zbroker.shared.schemas.foreign_values import SAMPLE_VALUES, looks_like
@@ -63,7 +63,7 @@ def field_columns(layout: Layout) -> list[str]:
     return [column.name for column in layout.columns if column.field != VALUE]
 
 
-def count_unreadable(connection: duckdb.DuckDBPyConnection, rows: Rows, layout: Layout) -> int:
+def count_unreadable(connection: duckdb.DuckDBPyConnection, rows: SqlWithParameters, layout: Layout) -> int:
     """Returns how many rows of a topic of objects have a value that is no object."""
     fields = field_columns(layout)
     if len(fields) in (0, len(layout.columns)):
@@ -73,7 +73,7 @@ def count_unreadable(connection: duckdb.DuckDBPyConnection, rows: Rows, layout: 
     return int(connection.execute(sql, rows.parameters).fetchall()[0][0])
 
 
-def count_misfits(connection: duckdb.DuckDBPyConnection, rows: Rows, layout: Layout) -> Counter[str]:
+def count_misfits(connection: duckdb.DuckDBPyConnection, rows: SqlWithParameters, layout: Layout) -> Counter[str]:
     """Returns the number of the rows' misfits by column."""
     names = {column.field: column.name for column in layout.columns}
     fields = f"select unnest(try(json_keys(_misfits))) as field from ({rows.sql}) where _misfits is not null"
@@ -84,7 +84,7 @@ def count_misfits(connection: duckdb.DuckDBPyConnection, rows: Rows, layout: Lay
     return misfits
 
 
-def count_lost(connection: duckdb.DuckDBPyConnection, rows: Rows, lost: list[tuple[int, int, int]]) -> int:
+def count_lost(connection: duckdb.DuckDBPyConnection, rows: SqlWithParameters, lost: list[tuple[int, int, int]]) -> int:
     """Returns how many rows are among the records of `TopicTable.lost` or `TopicTable.deleted`.
 
     An entry of `lost` is a partition, a generation, and the offset from which its records count.
@@ -104,7 +104,7 @@ def has_window_ends(connection: duckdb.DuckDBPyConnection, rows: str, layout: La
     return bool(connection.execute(sql).fetchall())
 
 
-def has_debezium_changes(connection: duckdb.DuckDBPyConnection, rows: Rows, layout: Layout) -> bool:
+def has_debezium_changes(connection: duckdb.DuckDBPyConnection, rows: SqlWithParameters, layout: Layout) -> bool:
     """Returns whether the first rows are changes in Debezium's envelope, with or without Kafka Connect's schema."""
     names = {column.name for column in layout.columns}
     if {"op", "source", "after"} <= names:
@@ -117,7 +117,7 @@ def has_debezium_changes(connection: duckdb.DuckDBPyConnection, rows: Rows, layo
     return any(looks_like(found) == "envelope" for (found,) in connection.execute(sql, rows.parameters).fetchall())
 
 
-def count_records(connection: duckdb.DuckDBPyConnection, rows: Rows) -> tuple[int, int | None, int | None]:
+def count_records(connection: duckdb.DuckDBPyConnection, rows: SqlWithParameters) -> tuple[int, int | None, int | None]:
     """Returns the number of rows, and their lowest and highest timestamp."""
     sql = f"select count(*), epoch_ms(min(_timestamp)), epoch_ms(max(_timestamp)) from ({rows.sql})"
     [(count, first, last)] = connection.execute(sql, rows.parameters).fetchall()

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import duckdb
 
 from zbroker.base.text import format_count
-from zbroker.data.queries.scope import Rows
+from zbroker.data.queries.scope import SqlWithParameters
 from zbroker.data.queries.views import time_literal
 from zbroker.shared.topics import DAY
 
@@ -57,7 +57,7 @@ class LeftOut(NamedTuple):
         return f"{format_count(self.number, noun)} of {topic}" + (f" ({details})" if details else "")
 
 
-def sum_up(connection: duckdb.DuckDBPyConnection, rows: Rows) -> LeftOut | None:
+def sum_up(connection: duckdb.DuckDBPyConnection, rows: SqlWithParameters) -> LeftOut | None:
     """Returns the summary of a topic's rows; None without any."""
     sql = f"""
         select count(*), epoch_ms(min(_timestamp)), epoch_ms(max(_timestamp)),
@@ -68,9 +68,11 @@ def sum_up(connection: duckdb.DuckDBPyConnection, rows: Rows) -> LeftOut | None:
     return LeftOut(number, oldest, newest, keys or []) if number else None
 
 
-def describe_far_ahead(connection: duckdb.DuckDBPyConnection, topic: str, rows: Rows, until: int) -> str | None:
+def describe_far_ahead(
+    connection: duckdb.DuckDBPyConnection, topic: str, rows: SqlWithParameters, until: int
+) -> str | None:
     """Returns the note about a topic's rows behind the end of a duration as `--from`; None without such rows."""
-    ahead = Rows(f"from ({rows.sql}) where _timestamp >= {time_literal(until)}", rows.parameters)
+    ahead = SqlWithParameters(f"from ({rows.sql}) where _timestamp >= {time_literal(until)}", rows.parameters)
     if (found := sum_up(connection, ahead)) is None:
         return None
     return (

@@ -72,12 +72,12 @@ def read_parts(
     start = min(history.start, offsets.start)  # if the log has moved on since, the read fails and is repeated
     files.follow(start, log.end)
     fill(offsets)
-    if files.removed and not log.note_removed(files.removed, generation) and offsets.stop == log.end:
+    if files.removed and not log.add_compacted_gap(files.removed, generation) and offsets.stop == log.end:
         # Compaction may have removed a record because of a record that was written during the read.
         offsets = range(offsets.start, max(log.end, min(files.compacted_below or files.stable_end, files.stable_end)))
         fill(offsets)
     for damaged, header in files.damaged:
-        log.note_damage(damaged, generation, header)
+        log.add_damage_gap(damaged, generation, header)
     cuts = cuts_of(files.parts, {history.partition: offsets})
     for cut in cuts:
         cut.part.hold()

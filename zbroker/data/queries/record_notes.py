@@ -18,12 +18,12 @@ from zbroker.data.queries import basis
 from zbroker.data.queries.catalog import View
 from zbroker.data.queries.column_types.corrections import has_column
 from zbroker.data.queries.replaced_rows import has_repeated_updates
-from zbroker.data.queries.scope import Rows
+from zbroker.data.queries.scope import SqlWithParameters
 from zbroker.data.queries.statement import Node, may_use, uses_positions
 from zbroker.formats.record_json import VALUE
 from zbroker.shared.schemas.foreign_values import ADVICE
 
-FindRows = Callable[[], Rows]
+FindRows = Callable[[], SqlWithParameters]
 """Returns the rows in the query's scope. That takes some queries, which most topics do not need."""
 
 

@@ -29,7 +29,7 @@ from zbroker.data.archive.files import DataFile
 from zbroker.data.archive.folders import TopicFiles
 from zbroker.data.archive.store import ArchiveError
 from zbroker.data.queries.parts_column import has_header
-from zbroker.data.queries.scope import Rows
+from zbroker.data.queries.scope import SqlWithParameters
 from zbroker.data.queries.statement import identifier, literal
 from zbroker.formats.row_versions import (
     FAILED_HEADER,
@@ -77,7 +77,7 @@ def _have_header(archive: TopicFiles, files: Iterable[DataFile], name: str) -> b
     return False
 
 
-def has_repeated_updates(connection: duckdb.DuckDBPyConnection, rows: Rows) -> bool:
+def has_repeated_updates(connection: duckdb.DuckDBPyConnection, rows: SqlWithParameters) -> bool:
     """Returns whether some rows have several updates from `.to()` with the same key."""
     is_update = f"{_HAS.format(literal(UPDATE_HEADER))} and not {_HAS_FAILED}"
     own_columns = f"select _key, _headers from ({rows.sql})"

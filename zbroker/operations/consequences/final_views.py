@@ -55,7 +55,7 @@ class _Input:
     """A topic as a view's worker would find it. See `final_rows.Input`."""
 
     topic: messages.Topic
-    floor: int
+    complete_from: int
     log_starts: Mapping[int, int]
     erasure: str
     is_replaced: bool = True
@@ -138,7 +138,7 @@ async def find_erased_finals(topic: messages.Topic, erasure: messages.Erasure) -
 async def find_ignoring_views(name: str, time: int, key: bytes | None) -> list[str]:
     """Returns the views for which a new record of a topic is late, since later records have expired."""
     _, topic = await operations.find_topic(name, "write")
-    if time >= (await _find_input(topic)).floor:
+    if time >= (await _find_input(topic)).complete_from:
         return []
     topics = (await operations.metadata(None)).topics
     found = []
@@ -152,11 +152,11 @@ async def find_ignoring_views(name: str, time: int, key: bytes | None) -> list[s
     return found
 
 
-async def store_floors(names: Collection[str]) -> None:
+async def store_losses(names: Collection[str]) -> None:
     """Has the views of some topics store what these have lost, since the topics forget that when they are emptied."""
     topics = (await operations.metadata(None)).topics
     inputs = [await _find_input(topic) for topic in topics if topic.name in names]
-    if not (inputs := [one for one in inputs if one.floor > EARLIEST]):
+    if not (inputs := [one for one in inputs if one.complete_from > EARLIEST]):
         return
     views, silent = await _fetch_views(topics)
     if silent:
@@ -164,7 +164,7 @@ async def store_floors(names: Collection[str]) -> None:
     for view in views:
         stored = view.stored
         for one in inputs:
-            stored = stored.with_floor(one.topic, one.floor)
+            stored = stored.with_loss(one.topic, one.complete_from)
         if stored != view.stored:
             text = msgspec.json.encode(stored).decode()
             own = [msgspec.structs.replace(o, metadata=text) for o in view.offsets if is_final_rows_note(o.metadata)]
@@ -197,13 +197,13 @@ async def _has_lost_records(topic: messages.Topic) -> bool:
 
 async def _find_input(topic: messages.Topic) -> _Input:
     ends = await list_ends(topic)
-    floor = EARLIEST
+    complete_from = EARLIEST
     for number, end in enumerate(ends):
         if end.log_start_offset and end.removed_until != VOID:
             newest = await find_newest_before(topic, number, end.log_start_offset)
-            floor = max(floor, now_ms() if newest == LATEST else newest + 1)
+            complete_from = max(complete_from, now_ms() if newest == LATEST else newest + 1)
     starts = {number: end.log_start_offset for number, end in enumerate(ends)}
-    return _Input(topic, floor, starts, last_erasure_id(topic.erasures))
+    return _Input(topic, complete_from, starts, last_erasure_id(topic.erasures))
 
 
 async def _decide(view: _View, topics: Sequence[messages.Topic]) -> Finality:
@@ -216,7 +216,7 @@ async def _decide(view: _View, topics: Sequence[messages.Topic]) -> Finality:
         if is_read and not rules.is_whole(definition, rules.source_of(topic, is_archived=False)):
             inputs.append(one := await _find_input(topic))
             if stored.has_archive(topic):  # only the worker knows what the archive lacks
-                one.archive, one.floor = "archive", EARLIEST
+                one.archive, one.complete_from = "archive", EARLIEST
     try:
         grid = Grid(partial(local_period_at, definition.each, parse_zone(definition.time_zone)), definition.margin)
         since = definition.since(now)

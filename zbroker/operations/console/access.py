@@ -40,7 +40,7 @@ class Visits:
     """All visits. Times are monotonic, in seconds."""
 
     def __init__(self, on_token: Callable[[str], None]) -> None:
-        """`on_token` is told the next token whenever one was used."""
+        """`on_token` is called with the next token whenever one was used."""
         self.token = secrets.token_urlsafe(24)
         self._on_token = on_token
         self._visits: dict[str, Visit] = {}

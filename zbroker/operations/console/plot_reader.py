@@ -85,13 +85,13 @@ class PlotReader:
         return []
 
     async def _read_all(self, plot: Plot) -> None:
-        turns = asyncio.Semaphore(FETCHES_MAX)
+        permits = asyncio.Semaphore(FETCHES_MAX)
         period = plot.timestamps
 
         async def catch_up(number: int) -> None:
             end = self._ends[number]
             while (offset := self._positions[number]) < end:
-                async with turns:
+                async with permits:
                     fetched = await fetch_next(self._client, self._topic, number, offset, FETCH_BYTES_MAX, period)
                     await self._take(plot, number, fetched)
 

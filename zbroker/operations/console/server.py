@@ -40,7 +40,7 @@ def serve(settings: ConsoleSettings, listen: Address, tls: TlsFiles, on_link: Ca
     """Serves the console until a signal ends it.
 
     Args:
-        on_link: is told each link, and whether it is the first.
+        on_link: is called with each link, and whether it is the first.
 
     Raises:
         ConfigError: the address or the certificate cannot be used, or a shared console's cluster has no keys.

@@ -4,7 +4,7 @@ An alarm's way: `alarm_topics` (may it be read), `alarm_groups` (in which group)
 `alarm_reader` (reads, and commits what is delivered), `messages` (waits as text), and then a delivery.
 
 A problem's way: `run` (asks the cluster), `view_reader` and `view_rows` (which rows exist), or `readers` and `silence`
-(which keys have stopped); `problems` and `witnesses` (what is wrong now), `tracker` (what a URL has yet to hear),
+(which keys have stopped); `problems` and `reporting_nodes` (what is wrong now), `tracker` (what a URL has yet to hear),
 `reports` (the text), and then a delivery.
 
 A delivery: `sender` (a thread for each URL), `pacing` (when), `splitting` (how much) and `destination` (Apprise).

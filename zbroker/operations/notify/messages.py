@@ -92,7 +92,7 @@ class Notice(Record, frozen=True):
     """A text about a topic that is sent like one of its records, but that no erasure reaches."""
 
 
-class Origin(NamedTuple):
+class RecordPlace(NamedTuple):
     """What an erasure selects a record by. `number` is how many records the digest had got before it."""
 
     number: int
@@ -125,8 +125,8 @@ class Line(NamedTuple):
     offset: int
     first: int
     last: int
-    recent: tuple[Origin, ...]
-    extremes: tuple[Origin, ...] = ()
+    recent: tuple[RecordPlace, ...]
+    extremes: tuple[RecordPlace, ...] = ()
     times: int = 1
     first_back: int = 0
     is_return: bool = False
@@ -146,7 +146,7 @@ class Line(NamedTuple):
         """The timestamps of the last records."""
         return [origin.timestamp for origin in self.recent]
 
-    def repeated(self, origin: Origin) -> Line:
+    def repeated(self, origin: RecordPlace) -> Line:
         """Returns the line with one more record."""
         recent, extremes = (*self.recent, origin), self.extremes
         if len(recent) > TIMES_MAX:
@@ -154,7 +154,7 @@ class Line(NamedTuple):
             recent, extremes = recent[1:], (older[0], older[-1])
         return self._replace(last=origin.number, recent=recent, extremes=extremes, times=self.times + 1)
 
-    def without(self, is_erased: Callable[[Origin], bool]) -> Line | None:
+    def without(self, is_erased: Callable[[RecordPlace], bool]) -> Line | None:
         """Returns the line without some records, or None if no record is left."""
         recent = tuple(origin for origin in self.recent if not is_erased(origin))
         older = 0 if all(map(is_erased, self.extremes)) else self.times - len(self.recent)
@@ -180,7 +180,7 @@ class RecordDigest:
         self._lines: dict[str, dict[tuple[str | None, bool], Line]] = {}
         """By source, and then by value and `is_return`."""
         self._kept = 0
-        self._told: deque[set[str]] = deque(maxlen=BURST)
+        self._last_sources: deque[set[str]] = deque(maxlen=BURST)
         """The sources of the last messages."""
 
     def __len__(self) -> int:
@@ -194,7 +194,7 @@ class RecordDigest:
     @property
     def has_quiet_source(self) -> bool:
         """Whether a record waits whose key was not in most of the last messages, and so has not caused the storm."""
-        return any(2 * sum(source in told for told in self._told) < BURST for source in self._lines)
+        return any(2 * sum(source in named for named in self._last_sources) < BURST for source in self._lines)
 
     def add(self, records: Iterable[Record]) -> None:
         """Adds records."""
@@ -206,7 +206,7 @@ class RecordDigest:
             # Records that are only counted have many keys, so no key may stand for them all.
             key = record.key if value is not None and len(record.key or b"") <= KEPT_KEY_BYTES_MAX else None
             offset = MAX_INT64 if isinstance(record, Notice) else record.offset
-            origin = Origin(self.added, record.partition, offset, record.timestamp, key)
+            origin = RecordPlace(self.added, record.partition, offset, record.timestamp, key)
             if line := lines.pop(slot, None):
                 lines[slot] = line.repeated(origin)
             else:
@@ -229,7 +229,7 @@ class RecordDigest:
         """Removes a topic's erased records. Never call it between `next_lines` and `on_delivered`."""
         rule_of = cache(partial(Rule, erasure))
 
-        def is_erased(one: Origin) -> bool:
+        def is_erased(one: RecordPlace) -> bool:
             return rule_of(one.partition).erases(one.offset, -1, one.timestamp, one.key)
 
         for source, lines in list(self._lines.items()):
@@ -255,17 +255,17 @@ class RecordDigest:
 
     def next_lines(self) -> list[Line]:
         """Returns the lines for the next message. Keys take turns, so that a noisy device does not delay the others."""
-        turns = [
-            (turn, line)
+        ranked = [
+            (rank, line)
             for lines in islice(self._lines.values(), ITEMS_MAX)
-            for turn, line in enumerate(islice(lines.values(), ITEMS_MAX))
+            for rank, line in enumerate(islice(lines.values(), ITEMS_MAX))
         ]
-        turns.sort(key=lambda pair: pair[0])
-        return [line._replace(first_back=self.added - line.first) for _, line in turns[:ITEMS_MAX]]
+        ranked.sort(key=lambda pair: pair[0])
+        return [line._replace(first_back=self.added - line.first) for _, line in ranked[:ITEMS_MAX]]
 
     def on_delivered(self, named: Sequence[Line]) -> None:
         """Removes the lines that a message has named. Equal records that have come meanwhile stay."""
-        self._told.append({sent.source for sent in named})
+        self._last_sources.append({sent.source for sent in named})
         for sent in named:
             lines = self._lines.pop(sent.source)
             slot = (sent.value, sent.is_return)

@@ -28,7 +28,7 @@ class Pacer:
         self._gather_s = gather_s
         self._interval_s = interval_s
         self._waiting_since: float | None = None
-        self._rested_at = -inf
+        self._refilled_at = -inf
         """When a whole burst is allowed again."""
         self._retry_at = -inf
         self._retry_s = 0.0
@@ -47,7 +47,7 @@ class Pacer:
         if self._waiting_since is None:
             self._waiting_since = now
         burst = 2 * BURST if may_borrow else BURST
-        allowed_at = self._rested_at - (burst - 1) * self._interval_s
+        allowed_at = self._refilled_at - (burst - 1) * self._interval_s
         return now >= max(self._waiting_since + self._gather_s, allowed_at, self._retry_at)
 
     def should_hand_over(self, now: float) -> bool:
@@ -58,7 +58,7 @@ class Pacer:
         """Notes a delivery. The parts of a split message follow each other at once, and count as one message."""
         self._reset()
         if is_complete:
-            self._rested_at = max(self._rested_at, now) + self._interval_s
+            self._refilled_at = max(self._refilled_at, now) + self._interval_s
         else:
             self._waiting_since = -inf
 

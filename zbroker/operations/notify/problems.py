@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from zbroker.base.service_reports import WAITING_MAX_S
 from zbroker.client.causes import group_by_cause
 from zbroker.client.reachability import unreachable_nodes
-from zbroker.operations.notify.witnesses import Witnesses
+from zbroker.operations.notify.reporting_nodes import ReportingNodes
 
 if TYPE_CHECKING:
     from zbroker.client.records import ClusterDescription, Finding, ServiceDescription
@@ -116,7 +116,7 @@ def observe_outage(reason: str) -> Observation:
 
 def observe_cluster(
     cluster: ClusterDescription,
-    witnesses: Witnesses,
+    reporting_nodes: ReportingNodes,
     host: str,
     *,
     expects_findings: bool,
@@ -129,7 +129,7 @@ def observe_cluster(
     """
     if cluster.controller is None:
         return _unavailable(_no_majority(cluster))
-    have_answered = witnesses.observe(cluster, services)
+    have_answered = reporting_nodes.observe(cluster, services)
     problems = {
         ProblemId(UNREACHABLE, node): Problem(sentence)
         for node, sentence in unreachable_nodes(cluster, f"`zbroker notify` on {host}").items()

@@ -33,9 +33,9 @@ from zbroker.operations.notify.problems import (
     observe_url,
 )
 from zbroker.operations.notify.readers import SilenceReader, TopicReader
+from zbroker.operations.notify.reporting_nodes import RECOVERED_STATES, ReportingNodes
 from zbroker.operations.notify.sender import Sender
 from zbroker.operations.notify.view_reader import ViewReader
-from zbroker.operations.notify.witnesses import RECOVERED_STATES, Witnesses
 
 STOP_TIMEOUT_S = 10.0
 """How long deliveries and commits that are under way get at the end."""
@@ -48,7 +48,7 @@ class Notifier:
         settings = context.settings
         self._context = context
         self._host = socket.gethostname()
-        self._witnesses = Witnesses()
+        self._reporting_nodes = ReportingNodes()
         self._reported: dict[Sender, tuple[int, Wait | None]] = {}
         self._flaws = [observe_flaw(destination.id, destination.flaw) for destination in destinations]
         url_ids = [destination.id for destination in destinations]
@@ -162,7 +162,7 @@ class Notifier:
             context.cluster_id = cluster.id
         return observe_cluster(
             cluster,
-            self._witnesses,
+            self._reporting_nodes,
             self._host,
             expects_findings=bool(self._is_admin),
             services=self._services(cluster),

@@ -147,7 +147,7 @@ class Sender:
             return self._problem_pacer.is_due(monotonic(), has_news=bool(self._tracker.news()))
 
     def _report_once(self) -> None:
-        """Tells what no other copy has told. If that cannot be found out, a second message is better than none."""
+        """Tells what no other copy has reported. If that cannot be found out, a second message is better than none."""
         with self._mutex:
             has_outage = self._tracker.has_outage
         if self._context.cluster_id is None and not has_outage:

@@ -44,7 +44,7 @@ def _decode(record: Record | None, shape: type[list[Item]]) -> list[Item]:
     try:
         return msgspec.json.decode(zlib.decompress(record.value), type=shape)
     except (msgspec.DecodeError, zlib.error):
-        return []  # at worst, open problems are told again, or a silent key is told later
+        return []  # at worst, open problems are reported again, or a silent key is reported later
 
 
 class _Row:

@@ -1,8 +1,8 @@
 """Decides what one URL has yet to hear. Pure.
 
-There is no queue of messages. The tracker compares the problems with the *ledger*, which says what the URL was last
-told about each. The difference is the next message. The ledger changes only once a message is delivered, so a failed
-delivery needs no handling here. Copies of the command share the ledger, so each hears what the others have told.
+There is no queue of messages. The tracker compares the problems with the *ledger*, which has the last report of
+each problem to the URL. The difference is the next message. The ledger changes only once a message is delivered, so a
+failed delivery needs no handling here. Copies of the command share the ledger, so each learns of the others' reports.
 
 A *consequence* is named in the message about its cause, and never enters the ledger. Its time counts only while its
 cause is not news itself, so a consequence that outlasts its cause becomes a problem of its own.
@@ -36,7 +36,7 @@ from zbroker.operations.notify.problems import (
 FLAP_FACTOR = 30
 """A problem flaps if it returns within so many times `after_s` of its end. It then has to be gone for as long."""
 GROWTH_FACTOR = 15
-"""Further dead or lost jobs of a queue are told at most once in so many times `after_s`."""
+"""Further dead or lost jobs of a queue are reported at most once in so many times `after_s`."""
 CONSEQUENCE_FACTOR = 2
 """A consequence waits for so many times `after_s` for its cause to become news, since the cause may show later."""
 LATE_FACTOR = 5
@@ -80,7 +80,7 @@ class News(NamedTuple):
     """Something to tell. A problem is `missed` if it has ended before its beginning could be delivered.
 
     Attributes:
-        hold_s: for how long the problem has to be absent before its end is told.
+        hold_s: for how long the problem has to be absent before its end is reported.
     """
 
     kind: Literal["began", "flaps", "grew", "lasts", "unknown", "ended", "missed", "unwatched"]
@@ -98,22 +98,22 @@ class News(NamedTuple):
 
 @dataclass
 class _Episode:
-    """A problem from its first sighting until its end is told. Short absences do not end it.
+    """A problem from its first sighting until its end is reported. Short absences do not end it.
 
     Attributes:
-        wait_s: for how long in all it has to be present before it is told.
-        hold_s: for how long without a break it has to be absent before its end is told.
+        wait_s: for how long in all it has to be present before it is reported.
+        hold_s: for how long without a break it has to be absent before its end is reported.
         is_present: at the last observation; None if that did not cover it.
         is_retired: whether it was last absent only because its subject is no longer watched.
         since: when it began, for people; empty if that is not known.
-        told_at: when this copy last told it, or learned that it was told.
+        reported_at: when this copy last reported it, or learned that it was reported.
         consequences: the problems that it explained when it was last present.
         is_late: whether it began long after its cause; None until it has had a cause.
-        told_before_start: the Unix time of the last message, if that was before this copy's start.
+        reported_before_start: the Unix time of the last message, if that was before this copy's start.
         worse_s: for how long it has been unhealthy after a warning; None if it was no warning since the last message.
-        was_told_unhealthy: whether the last message has called it unhealthy, or may have.
-        told_keys: the unreadable keys that messages have named.
-        told_jobs: the dead or lost jobs that the last message counted, or fewer if some have been removed since.
+        was_reported_unhealthy: whether the last message has called it unhealthy, or may have.
+        reported_keys: the unreadable keys that messages have named.
+        reported_jobs: the dead or lost jobs that the last message counted, or fewer if some have been removed since.
         bare_sentence: the last message's sentence, if its entry has neither a count of jobs nor a key.
     """
 
@@ -128,12 +128,12 @@ class _Episode:
     is_over: bool = False
     is_retired: bool = False
     since: str = ""
-    told_at: float = 0.0
-    told_before_start: int | None = None
+    reported_at: float = 0.0
+    reported_before_start: int | None = None
     worse_s: float | None = None
-    was_told_unhealthy: bool = True
-    told_keys: frozenset[str] = frozenset()
-    told_jobs: int = 0
+    was_reported_unhealthy: bool = True
+    reported_keys: frozenset[str] = frozenset()
+    reported_jobs: int = 0
     bare_sentence: str | None = None
     consequences: tuple[Problem, ...] = ()
     is_late: bool | None = None
@@ -148,7 +148,7 @@ class _Episode:
         self.problem = problem
         self.recognize_reported()
         if problem.failed_jobs:  # a node of 0.28 states no count, which does not mean that jobs were removed
-            self.told_jobs = min(self.told_jobs, problem.failed_jobs)
+            self.reported_jobs = min(self.reported_jobs, problem.failed_jobs)
         self.is_present = True
         self.absent_s = 0.0
         self.is_over = False
@@ -162,15 +162,15 @@ class _Episode:
         """
         problem = self.problem
         if (problem.failed_jobs or problem.refused_key) and problem.sentence[:SENTENCE_KEPT] == self.bare_sentence:
-            self.told_jobs = problem.failed_jobs
-            self.told_keys |= {problem.refused_key}
+            self.reported_jobs = problem.failed_jobs
+            self.reported_keys |= {problem.refused_key}
             self.bare_sentence = None
 
     @property
     def has_more_failures(self) -> bool:
         """Whether the problem has more failed jobs than were reported, or a key that no message has named."""
         key = self.problem.refused_key
-        return self.problem.failed_jobs > self.told_jobs or (bool(key) and key not in self.told_keys)
+        return self.problem.failed_jobs > self.reported_jobs or (bool(key) and key not in self.reported_keys)
 
     @property
     def has_turned_unhealthy(self) -> bool:
@@ -202,7 +202,7 @@ class ProblemTracker:
 
     Args:
         watches: the `watch_id` of everything that this copy's options watch.
-        remind_s: after how long an open problem is told again.
+        remind_s: after how long an open problem is reported again.
     """
 
     def __init__(self, after_s: float, watches: Collection[ProblemId], remind_s: float | None = None) -> None:
@@ -223,7 +223,7 @@ class ProblemTracker:
 
     @property
     def is_saved(self) -> bool:
-        """Whether the shared ledger has all that this copy has told."""
+        """Whether the shared ledger has all that this copy has reported."""
         return not self._unsaved
 
     @property
@@ -233,7 +233,7 @@ class ProblemTracker:
         return episode is not None and episode.has_lasted and bool(episode.is_present)
 
     def tracks_any(self, codes: Collection[str]) -> bool:
-        """Returns whether a problem with one of the codes has been seen, and its end has not been told."""
+        """Returns whether a problem with one of the codes has been seen, and its end has not been reported."""
         return any(name.code in codes for name in self._episodes)
 
     def observe(self, observation: Observation, now: float, local_time: datetime) -> None:
@@ -284,16 +284,16 @@ class ProblemTracker:
 
     def _news_of(self, name: ProblemId, episode: _Episode) -> News | None:
         facts = (name, episode.problem, episode.since, episode.consequences, episode.hold_s)
-        is_told = name in self.ledger and self.ledger[name].is_open
+        is_reported = name in self.ledger and self.ledger[name].is_open
         if episode.is_over:
             if episode.is_present is None:
                 return None  # it may have returned unseen
             if episode.is_retired:
                 return News("unwatched", *facts)
-            return News("ended" if is_told else "missed", *facts)
+            return News("ended" if is_reported else "missed", *facts)
         if episode.is_present is False or not episode.has_lasted:
             return None
-        if not is_told:
+        if not is_reported:
             if episode.is_present is None:
                 return None  # it may have ended unseen
             return News("flaps" if episode.flaps else "began", *facts)
@@ -308,32 +308,32 @@ class ProblemTracker:
     def _has_grown(self, episode: _Episode) -> bool:
         if not (episode.is_present and (episode.has_more_failures or episode.has_turned_unhealthy)):
             return False
-        if episode.has_turned_unhealthy and not episode.was_told_unhealthy:
+        if episode.has_turned_unhealthy and not episode.was_reported_unhealthy:
             return True  # one device's warning must not hide an outage
-        return self._time_since_told(episode) >= GROWTH_FACTOR * self._after_s
+        return self._time_since_reported(episode) >= GROWTH_FACTOR * self._after_s
 
     def _needs_reminder(self, episode: _Episode) -> bool:
         if self._remind_s is None or (self.has_outage and not episode.is_present):
             return False  # a copy that is cut off does not know what the others have resolved
-        return self._time_since_told(episode) >= self._remind_s
+        return self._time_since_reported(episode) >= self._remind_s
 
-    def _time_since_told(self, episode: _Episode) -> float:
-        waited_s = self._now - episode.told_at
-        if episode.is_present and episode.told_before_start is not None:
-            waited_s = max(waited_s, self._unix_time - episode.told_before_start)
+    def _time_since_reported(self, episode: _Episode) -> float:
+        waited_s = self._now - episode.reported_at
+        if episode.is_present and episode.reported_before_start is not None:
+            waited_s = max(waited_s, self._unix_time - episode.reported_before_start)
         return waited_s
 
     def on_delivered(self, news: Iterable[News]) -> None:
         """Enters the news that a message has named in the ledger."""
         serial = self._next_serial()
-        for told in news:
-            name = told.name
+        for item in news:
+            name = item.name
             entry = Entry(serial, is_open=False)
-            if told.is_open:
-                problem = told.problem
+            if item.is_open:
+                problem = item.problem
                 sentence = problem.sentence[:SENTENCE_KEPT]
                 entry = Entry(
-                    serial, True, sentence, told.since, self._unix_time, problem.failed_jobs, problem.refused_key
+                    serial, True, sentence, item.since, self._unix_time, problem.failed_jobs, problem.refused_key
                 )
             self._enter(name, entry)
             self._unsaved.add(name)
@@ -348,14 +348,14 @@ class ProblemTracker:
         self._unsaved.clear()
 
     def merge(self, shared: Mapping[ProblemId, Entry]) -> None:
-        """Takes in the shared ledger, which has what other copies have told."""
+        """Takes in the shared ledger, which has what other copies have reported."""
         newest = max((entry.serial for entry in shared.values()), default=0)
         is_first = not self._has_merged
         if is_first:
             self._has_merged = True
-            # The shared entries may be of any age: they neither undo what was told since the start, nor show flapping.
-            told = {name: entry._replace(serial=newest + entry.serial) for name, entry in self.ledger.items()}
-            self.ledger = {name: entry for name, entry in shared.items() if not entry.is_open} | told
+            # The shared entries may be of any age: they neither undo the reports since the start, nor show flapping.
+            reported = {name: entry._replace(serial=newest + entry.serial) for name, entry in self.ledger.items()}
+            self.ledger = {name: entry for name, entry in shared.items() if not entry.is_open} | reported
         for name, own in list(self.ledger.items()):
             if name not in shared and name not in self._unsaved and own.serial <= newest:  # see ENDED_KEPT
                 if own.is_open:
@@ -365,13 +365,13 @@ class ProblemTracker:
             if name not in self.ledger or self.ledger[name].serial < entry.serial:
                 self._enter(name, entry, is_old=is_first)
                 if name.code == "node_down" and not is_first:
-                    self._forget_untold_outage()
+                    self._forget_unreported_outage()
         self._age_watches()
         self._confirm_local_problems()
         # This also fills a new table, as after a restore.
         self._unsaved = {name for name, entry in self.ledger.items() if shared.get(name) != entry}
 
-    def _forget_untold_outage(self) -> None:
+    def _forget_unreported_outage(self) -> None:
         """Drops an outage that only this copy has seen: another copy had a cluster, and has reported a lost node."""
         if UNAVAILABLE not in self.ledger or not self.ledger[UNAVAILABLE].is_open:
             self._episodes.pop(UNAVAILABLE, None)
@@ -405,14 +405,14 @@ class ProblemTracker:
             problem = Problem(entry.sentence, failed_jobs=entry.failed_jobs, refused_key=entry.refused_key)
             episode = self._episode(name, problem)
             episode.has_lasted = True
-            episode.told_at = self._now
-            episode.was_told_unhealthy = episode.problem.unhealthy
+            episode.reported_at = self._now
+            episode.was_reported_unhealthy = episode.problem.unhealthy
             episode.worse_s = None if episode.problem.unhealthy else 0.0
-            episode.told_jobs = entry.failed_jobs
-            episode.told_keys |= {entry.refused_key}
+            episode.reported_jobs = entry.failed_jobs
+            episode.reported_keys |= {entry.refused_key}
             episode.bare_sentence = None if entry.failed_jobs or entry.refused_key else entry.sentence
             episode.recognize_reported()
-            episode.told_before_start = entry.reported_at if is_old else None
+            episode.reported_before_start = entry.reported_at if is_old else None
             if entry.reported_at is not None:
                 episode.since = entry.since
         elif name.code == _SIGHTED:

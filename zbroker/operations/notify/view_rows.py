@@ -24,8 +24,8 @@ from zbroker.operations.notify.problems import (
     combine,
     observe_topic,
 )
+from zbroker.operations.notify.reporting_nodes import MEMORY_S
 from zbroker.operations.notify.tracker import SENTENCE_KEPT
-from zbroker.operations.notify.witnesses import MEMORY_S
 
 if TYPE_CHECKING:
     from zbroker.client.records import ClusterDescription, Record

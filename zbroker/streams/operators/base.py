@@ -130,7 +130,7 @@ class Context(Protocol):
     def report_late(self, events: Events, topic: str | None, why: str | None = None) -> None:
         """Counts late events, and writes them to a topic if one is set."""
 
-    def note_new_key(self) -> None:
+    def on_new_key(self) -> None:
         """Tells the task that a function has given a result another key than its record has."""
 
     def join_tally(self, prefix: bytes) -> JoinTally:

@@ -31,7 +31,7 @@ from zbroker.protocol import messages
 from zbroker.protocol.chunks import Batch
 from zbroker.shared.topics import app_errors
 from zbroker.streams.events import END_OF_TIME, Origin
-from zbroker.streams.lineage import has_replaced_updates, lateness_of, own_lateness
+from zbroker.streams.step_graph import has_replaced_updates, lateness_of, own_lateness
 from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.function_marks import code_of, meaning_of
 from zbroker.streams.task.grace import added_grace

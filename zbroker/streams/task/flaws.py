@@ -30,11 +30,11 @@ from itertools import takewhile
 from zbroker.errors import InvalidApp
 from zbroker.formats.row_versions import KEYS
 from zbroker.protocol import messages
-from zbroker.streams import lineage
-from zbroker.streams.lineage import USE_VIEW, has_corrections, later_steps
+from zbroker.streams import step_graph
 from zbroker.streams.operators.base import Rule
 from zbroker.streams.operators.join import StreamJoin
 from zbroker.streams.operators.process import ProcessFunction
+from zbroker.streams.step_graph import USE_VIEW, has_corrections, later_steps
 from zbroker.streams.tables import table_kind
 from zbroker.streams.task import window_rules
 from zbroker.streams.task.progress import TaskSettings
@@ -107,10 +107,10 @@ def flaws_of(stage: Stage, rules: Mapping[bytes, Rule]) -> Iterator[str]:
             yield from _split_windows(step.inputs[0], step.windows)
         if step.is_window or step.is_running:
             topics = {*pipeline.updated_topics, *pipeline.tables}
-            yield from lineage.counted_updates(step, topics, pipeline.tables)
+            yield from step_graph.counted_updates(step, topics, pipeline.tables)
         if step.keeps_records and not (step.takes_withdrawals or step.is_join) and has_corrections(step.inputs[0]):
             yield _counted_corrections(step)
-        if step.keeps_records and has_updates(step.inputs[0]) and lineage.hides_rows(stage, index):
+        if step.keeps_records and has_updates(step.inputs[0]) and step_graph.hides_rows(stage, index):
             yield HIDDEN_ROWS
         if (table := joined_table(step)) and passes_rows(stage, planned):
             yield JOINED_ROWS.format(table=table)
@@ -150,7 +150,7 @@ def _split_windows(node: Node, windows: Windows) -> Iterator[str]:
     if not isinstance(node, Step) or not node.is_window:
         # The other side of a join only adds values to the records.
         is_join = isinstance(node, Step) and bool(node.state)
-        for earlier in lineage.inputs_of(node)[: 1 if is_join else None]:
+        for earlier in step_graph.inputs_of(node)[: 1 if is_join else None]:
             yield from _split_windows(earlier, windows)
     elif node.final_windows is not None and splits(windows, node.final_windows):
         yield (
@@ -183,14 +183,14 @@ def _filters_corrections(stage: Stage, rules: Mapping[bytes, Rule]) -> bool:
     """Returns whether a pipeline's last stage may drop the correction of a result that it has written."""
     if any(step.drops for path in _paths_of_versions(stage, rules) for step in path):
         return True
-    return any(map(_drops_allowed_corrections, lineage.last_steps(stage)))
+    return any(map(_drops_allowed_corrections, step_graph.last_steps(stage)))
 
 
 def _drops_allowed_corrections(node: Node) -> bool:
     """Returns whether a correction of `allowed_lateness` may be filtered out behind the last aggregate."""
     if not has_corrections(node) or (isinstance(node, Step) and (node.is_window or node.is_running)):
         return False
-    return (isinstance(node, Step) and node.drops) or any(map(_drops_allowed_corrections, lineage.inputs_of(node)))
+    return (isinstance(node, Step) and node.drops) or any(map(_drops_allowed_corrections, step_graph.inputs_of(node)))
 
 
 def _outdated_result(stage: Stage) -> str:

@@ -35,7 +35,6 @@ import msgspec
 
 from zbroker.streams.codec import pack, unpack
 from zbroker.streams.events import NO_TIME, Origin
-from zbroker.streams.lineage import has_windows
 from zbroker.streams.operators.base import Operator, Rule
 from zbroker.streams.operators.gates import CLOCK, KeyGate
 from zbroker.streams.operators.history import entry_name
@@ -45,6 +44,7 @@ from zbroker.streams.operators.row_history import had_history
 from zbroker.streams.operators.running import RunningAggregation
 from zbroker.streams.operators.time_windows import TimeWindowAggregation
 from zbroker.streams.state_store import StateStore, time_at, time_bytes
+from zbroker.streams.step_graph import has_windows
 from zbroker.streams.task.progress import Progress
 from zbroker.streams.task.routes import Routes, source_of
 from zbroker.streams.task.window_rules import last_with_state

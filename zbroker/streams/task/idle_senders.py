@@ -42,7 +42,7 @@ from zbroker.streams.task.commit_log import read_progress
 from zbroker.streams.task.input import Input
 from zbroker.streams.task.partition import RemotePartition, describe
 from zbroker.streams.task.processor import Processor
-from zbroker.streams.task.progress import PartitionEnd, Rest, TaskSettings
+from zbroker.streams.task.progress import IdlePromise, PartitionEnd, TaskSettings
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 
 
@@ -60,7 +60,7 @@ class IdleSenders:
             sender_name(source.name, task): RemotePartition(scheduler, logs, task)
             for task in range(len(logs.partitions))
         }
-        self._promises: dict[str, tuple[int, Rest | None]] = {}
+        self._promises: dict[str, tuple[int, IdlePromise | None]] = {}
         """By a sender's clock: the serial number of its last processed batch, and its valid promise, if it has one."""
         self._topics: dict[str, messages.Topic] = {}
         self._described: tuple[int, set[str]] = (-1, set())

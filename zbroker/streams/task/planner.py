@@ -9,7 +9,7 @@ frozen `StepPlan` for each step: its rule of lateness (`window_rules`), whether 
 (`update_rules`), its clock, and its *budgets*. A budget limits the *history* that a step keeps in order to take records
 out of order. The operators only read their plans, and never look at a format's number.
 
-`lineage` has the functions that look at the steps before and behind a step.
+`step_graph` has the functions that look at the steps before and behind a step.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from hashlib import blake2b
 import msgspec
 
 from zbroker.formats.row_versions import NULL_KEY
-from zbroker.streams import lineage
+from zbroker.streams import step_graph
 from zbroker.streams.operators.base import Clock, Rule, StepPlan
 from zbroker.streams.operators.history import Budget
 from zbroker.streams.task import routes, update_rules, window_rules
@@ -90,19 +90,19 @@ def plan_stage(
 
     def budget(*nodes: Node, is_bounded: bool = False) -> Budget:
         entries = RESULTS_KEPT if is_bounded and not has_one_stage and settings.history_bytes >= HISTORY else 0
-        return Budget(settings.history_bytes, keys_kept, max(1, lineage.reach_before(*nodes)), entries)
+        return Budget(settings.history_bytes, keys_kept, max(1, step_graph.reach_before(*nodes)), entries)
 
     def members_budget(*nodes: Node, is_bounded: bool = False) -> Budget:
         own = budget(*nodes, is_bounded=is_bounded)
-        if lineage.has_open_pairs(*nodes) and not lineage.lateness_of(*nodes):
+        if step_graph.has_open_pairs(*nodes) and not step_graph.lateness_of(*nodes):
             return own._replace(entries=max(own.entries, PAIRS_KEPT))
         return own
 
     steps: list[StepPlan] = []
     for index, planned in reversed(list(enumerate(stage.steps))):
         step = planned.step
-        later = [one.step for _, one in lineage.later_steps(stage, planned.target)]
-        follows_window = lineage.has_windows(*step.inputs)
+        later = [one.step for _, one in step_graph.later_steps(stage, planned.target)]
+        follows_window = step_graph.has_windows(*step.inputs)
         is_bounded = step.is_window and step.aggregates.are_bounded
         held_back = added.get(planned.prefix, 0)
         lead = int(follows_window and step.is_join and step.timed)  # the end of a window counts as the ms before it
@@ -114,8 +114,8 @@ def plan_stage(
             name=step_name(stage, planned.prefix),
             place=_place(stage, task, planned.prefix),
             follows_window=follows_window,
-            gets_results=lineage.has_named_results(*step.inputs),
-            is_shown=lineage.shows_results(stage, planned.target, planned.side),
+            gets_results=step_graph.has_named_results(*step.inputs),
+            is_shown=step_graph.shows_results(stage, planned.target, planned.side),
             may_cut=step.follows_no_state,
             null_key=NULL_KEY if stage.pipeline.table or any(one.state for one in later) else None,
             decoders=stage.pipeline.decoders(),
@@ -126,13 +126,13 @@ def plan_stage(
             held_back=held_back,
             delay=step.grace - held_back + step.reach + lead,
             lag=lags[index] + held_back,
-            lateness=lineage.own_lateness(step),
+            lateness=step_graph.own_lateness(step),
             budget=budget(step, is_bounded=is_bounded),
             members_budget=members_budget(*step.inputs, is_bounded=is_bounded),
             names_results=any(one.keeps_records for one in later),
             replaces_updates=replaces_updates,
             table=table_version if repeats_rows or update_rules.writes_table(stage, planned) else "",
-            reads_compacted=step.is_alarm and lineage.has_only_topics(step.inputs[0], compacted),
+            reads_compacted=step.is_alarm and step_graph.has_only_topics(step.inputs[0], compacted),
             feeds_alarm=step.is_window and any(one.is_alarm for one in later),
             keeps_former_last=progress.began_before_0_27 and step.is_running and step.aggregates.take_updates,
             keeps_former_sets=progress.began_before_0_27,
@@ -143,9 +143,9 @@ def plan_stage(
         )
         lags[planned.target] = max(lags[planned.target], plan.lag + plan.grace + step.reach)
         steps.insert(0, plan)
-    last = lineage.last_steps(stage)
+    last = step_graph.last_steps(stage)
     place = _place(stage, task, routes.PREFIX)
-    routes_plan = StepPlan(place=place, lateness=lineage.lateness_of(*last), members_budget=members_budget(*last))
+    routes_plan = StepPlan(place=place, lateness=step_graph.lateness_of(*last), members_budget=members_budget(*last))
     return StagePlan(
         steps=tuple(steps),
         routes=routes_plan if _needs_routes(stage) else None,
@@ -165,7 +165,7 @@ def _timer_clock(stage: Stage, step: Step, clock: Clock | None) -> Clock | None:
     if step.is_alarm:  # no other key may raise an alarm
         return "key"
     # A later stage would find a timer's results late if they had the time of their key.
-    if clock == "shared" or not step.has_timers or stage.sends_watermarks or lineage.has_windows(step):
+    if clock == "shared" or not step.has_timers or stage.sends_watermarks or step_graph.has_windows(step):
         return "shared"
     return clock
 

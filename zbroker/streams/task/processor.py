@@ -59,7 +59,16 @@ from zbroker.streams.task.operator_tree import OperatorTree
 from zbroker.streams.task.outbox import Outputs
 from zbroker.streams.task.placement import Placement
 from zbroker.streams.task.planner import plan_stage
-from zbroker.streams.task.progress import NO_GOAL, Outcomes, PartitionEnd, Progress, Rest, Skip, TaskSettings, failure
+from zbroker.streams.task.progress import (
+    NO_GOAL,
+    IdlePromise,
+    Outcomes,
+    PartitionEnd,
+    Progress,
+    Skip,
+    TaskSettings,
+    failure,
+)
 from zbroker.streams.task.rejected_keys import Unretried
 from zbroker.streams.task.scheduler import Host
 from zbroker.streams.task.sink import Sink
@@ -155,7 +164,7 @@ class Processor:
         self.announced_at = inf
         self.halt = halt
         self.heard_at = dict.fromkeys(progress.clocks, host.clock())
-        self.promises: dict[str, Rest] = {}
+        self.promises: dict[str, IdlePromise] = {}
         self.retry: Input | None = None
         self._moved_at = self._taken_at = host.clock()
         self._placement = placement
@@ -577,7 +586,7 @@ class Processor:
             and not (self.tree.is_behind or self._settings.until_end)
         )
 
-    def _new_promise(self) -> Rest:
+    def _new_promise(self) -> IdlePromise:
         """Returns the task's promise, which includes the conditions and limits of its own senders' promises."""
         ends = {end for promise in self.promises.values() for end in promise.ends}
         for stream in self._streams:
@@ -588,9 +597,9 @@ class Processor:
         until = min([due - 1, *(promise.until for promise in self.promises.values())]) - delay
         # Receivers move this time on, so it must not be ahead of the present.
         time = min(self.watermarks.newest(), self.watermarks.present(self._progress.clocks))
-        return Rest(self._progress.serial, max(NO_TIME, time - delay), until, due, sorted(ends), delay)
+        return IdlePromise(self._progress.serial, max(NO_TIME, time - delay), until, due, sorted(ends), delay)
 
-    def on_promise_kept(self, name: str, promise: Rest, seconds: float, newest: int, asked: float) -> None:
+    def on_promise_kept(self, name: str, promise: IdlePromise, seconds: float, newest: int, asked: float) -> None:
         """Moves the clock of an idle sender whose promise has held for further seconds, up to the time `asked`."""
         self.watermarks.on_promise_kept(name, promise, seconds, newest)
         self.promises[name], self.clock_moved = promise, True
@@ -623,7 +632,7 @@ class Processor:
             self.has_dropped_late = True
             self._late_reports.append(partial(self.late.add_dropped, events, self._progress.watermark, why))
 
-    def note_new_key(self) -> None:
+    def on_new_key(self) -> None:
         self._progress.keeps_keys = False
         self._progress.stops = self._progress.stops and ALWAYS
 

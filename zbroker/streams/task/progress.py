@@ -37,7 +37,6 @@ from zbroker.version import written_by
 
 FORMAT = 7
 """The format of what an app stores. This version reads all earlier formats, and refuses later ones."""
-NEWEST_FORMAT = FORMAT
 
 HISTORY = 32 << 20
 """The default of `App(history=)`, in bytes."""
@@ -170,11 +169,11 @@ class InputClock(msgspec.Struct, array_like=True):
     Attributes:
         highest: the partition's highest event time, or the sender's watermark.
         silence: seconds for which the partition is known to have had no new record.
-        floor: while this input is idle, its clock is at least this time, which the task's other inputs have reached.
-        offered: the newest time that the task knew at a sender's last idle marker. Its next one makes this `floor`.
+        lifted_to: while this input is idle, its clock is at least this time, which the other inputs have reached.
+        offered: the newest time that the task knew at a sender's last idle marker. Its next one makes this `lifted_to`.
         ended: the goal that a sender has reached with `until_end`.
         gained: ms that an earlier silence has added to `highest`.
-        rested: for how many seconds since its last marker a sender is known to have been idle.
+        promise_held: for how many seconds since its last marker a sender is known to have been idle.
         present: the broker's time up to which the partition is read; `NO_TIME` if that is not known.
         ahead_since: the arrival of the partition's first record from the future, if the task has had no other since.
     """
@@ -182,11 +181,11 @@ class InputClock(msgspec.Struct, array_like=True):
     highest: int = NO_TIME
     silence: float = 0.0
     idle: bool = False
-    floor: int = NO_TIME
+    lifted_to: int = NO_TIME
     offered: int = NO_TIME
     ended: Goal = NO_GOAL
     gained: int = 0
-    rested: float = 0.0
+    promise_held: float = 0.0
     present: int = NO_TIME
     ahead_since: int = NO_TIME
 
@@ -201,7 +200,7 @@ class PartitionEnd(NamedTuple):
     offset: int
 
 
-class Rest(msgspec.Struct, frozen=True, array_like=True):
+class IdlePromise(msgspec.Struct, frozen=True, array_like=True):
     """An idle sender's promise to send nothing before some event time.
 
     With it, the receivers advance the sender's clock themselves, so an idle app need not keep writing markers. The
@@ -384,7 +383,7 @@ class Progress(msgspec.Struct):
     skip: Skip | None = None
     format: int = FORMAT
     first_format: int = 1
-    rest: Rest | None = None
+    rest: IdlePromise | None = None
     strays: dict[bytes, list[bytes]] = {}
     late_topics: tuple[str, ...] = ()
     error_topics: tuple[str, ...] = ()
@@ -457,9 +456,9 @@ class StateFormat(msgspec.Struct):
 
     def check(self, place: str) -> None:
         """Raises `AppFailed` if a newer version of zbroker wrote the state."""
-        if self.format > NEWEST_FORMAT:
+        if self.format > FORMAT:
             raise failure(
-                f"{place} has format {self.format}, and this zbroker knows up to {NEWEST_FORMAT}; "
+                f"{place} has format {self.format}, and this zbroker knows up to {FORMAT}; "
                 f"use {written_by(self.software)}"
             )
 

@@ -42,9 +42,9 @@ from zbroker.formats.row_versions import (
     without_row,
 )
 from zbroker.streams.events import Bounds, Events, Origin
-from zbroker.streams.lineage import last_steps, origins_of
 from zbroker.streams.operators.base import Emit
 from zbroker.streams.operators.row_ids import digest, key_name, window_name
+from zbroker.streams.step_graph import last_steps, origins_of
 from zbroker.streams.topology import SINK, PlannedStep, Stage, Step, has_updates
 
 UPDATE = ((UPDATE_HEADER, b""),)

@@ -33,8 +33,8 @@ from zbroker.shared.schemas.checker import checker_of
 from zbroker.shared.schemas.encodings import check_encoding, contradicts, protobuf_mismatch
 from zbroker.streams.codec import Partial, new_packer, unpack
 from zbroker.streams.events import NO_TIME, Events, EventsFailed, Origin, apply
-from zbroker.streams.lineage import has_windows, last_steps
 from zbroker.streams.state_store import KEPT_RECORD_MAX
+from zbroker.streams.step_graph import has_windows, last_steps
 from zbroker.streams.task.causes import describe_error
 from zbroker.streams.task.failed_records import (
     APP,

@@ -34,7 +34,9 @@ from zbroker.formats.row_versions import (
     row_in,
 )
 from zbroker.streams.events import Events, Origin
-from zbroker.streams.lineage import (
+from zbroker.streams.operators.base import Context
+from zbroker.streams.operators.row_ids import total_name
+from zbroker.streams.step_graph import (
     USE_VIEW,
     can_read_rows,
     clears_alarm,
@@ -43,11 +45,9 @@ from zbroker.streams.lineage import (
     later_steps,
     taker_of,
 )
-from zbroker.streams.operators.base import Context
-from zbroker.streams.operators.row_ids import total_name
 from zbroker.streams.task.clock_names import parse_clock_name
 from zbroker.streams.task.flaws import HIDDEN_ROWS, JOINED_ROWS, joined_table, refusal
-from zbroker.streams.task.progress import NEWEST_FORMAT, Progress, failure
+from zbroker.streams.task.progress import Progress, failure
 from zbroker.streams.task.row_headers import REPLACED_MAX, step_name
 from zbroker.streams.task.update_rules import former_rule
 from zbroker.streams.topology import Stage, StageInput
@@ -151,7 +151,6 @@ class TableReader:
         self._needs_rows = self._takes_rows or (taker is not None and taker.aggregates.need_rows)
         self._may_warn = self._all_rows or (taker is not None and taker.aggregates.need_rows)
         """False if the aggregates are right even when each update counts as a record, as `last` is."""
-        self._has_last = taker is not None and taker.aggregates.has_last
         self._counts_versions = is_compacted and is_aggregated(stage, planned)
         self._hides_rows = taker is not None and hides_rows(stage, planned.target)
         before_taker = takewhile(
@@ -186,8 +185,6 @@ class TableReader:
                 self._on_flaw(JOINED_ROWS.format(table=self._joined_table))
             if topic not in progress.read_as_rows:
                 progress.read_as_rows += (topic,)
-            if self._has_last:  # only the records show that this is `last` over updates
-                progress.format = NEWEST_FORMAT
             return _as_updates(records, self._name, all_rows=self._all_rows)
         pipeline = self._stage.pipeline
         is_planned = topic in pipeline.updated_topics or topic in pipeline.tables  # `flaws` has seen the writer

@@ -39,7 +39,6 @@ from zbroker.protocol import messages
 from zbroker.protocol.erasures import last_erasure_id
 from zbroker.shared.topics import app_errors
 from zbroker.streams.events import END_OF_TIME, NO_TIME
-from zbroker.streams.lineage import has_new_state
 from zbroker.streams.operators.base import Halt
 from zbroker.streams.state_store import Changes, LocalStore, LocalStoreDamaged, StateStore
 from zbroker.streams.task import erasures
@@ -61,9 +60,9 @@ from zbroker.streams.task.processed_inputs import ProcessedInputs
 from zbroker.streams.task.processor import Processor
 from zbroker.streams.task.progress import (
     FORMAT,
-    NEWEST_FORMAT,
     NO_GOAL,
     Goal,
+    IdlePromise,
     InputClock,
     InputOffset,
     Offsets,
@@ -71,7 +70,6 @@ from zbroker.streams.task.progress import (
     Position,
     Progress,
     RateMeter,
-    Rest,
     Skip,
     TaskSettings,
     failure,
@@ -331,10 +329,10 @@ class Task:
 
     def _stored_progress(self) -> Progress:
         progress = self._log.get(PROGRESS, Progress) or Progress(
-            self.stage.fingerprint, first_format=NEWEST_FORMAT, may_count_versions=False, stops_at_flaws=True
+            self.stage.fingerprint, first_format=FORMAT, may_count_versions=False, stops_at_flaws=True
         )
         # Earlier versions would misread what this one stores.
-        progress.format = max(progress.format, NEWEST_FORMAT if has_new_state(self.stage.pipeline) else FORMAT)
+        progress.format = FORMAT
         progress.fingerprint = marked(progress.fingerprint)
         return progress
 
@@ -877,7 +875,7 @@ def _senders_mix(stage: Stage, earlier: Mapping[str, messages.Topic], backfill: 
     return len(sources) > 1 or any(len(one.partitions) > 1 or one.topic_id in backfill for one in earlier.values())
 
 
-def _fits(promise: Rest | None, topics: Mapping[str, messages.Topic]) -> bool:
+def _fits(promise: IdlePromise | None, topics: Mapping[str, messages.Topic]) -> bool:
     """Returns whether the task's stored promise (`idle_senders`) is about the topics as they are now."""
     return promise is None or all(
         (topics[end.topic].topic_id, len(topics[end.topic].partitions)) == (end.topic_id, end.partitions)

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from zbroker.base.text import command_line
-from zbroker.streams.lineage import has_replaced_updates, later_steps, next_with_state, origins_of
+from zbroker.streams.step_graph import has_replaced_updates, later_steps, next_with_state, origins_of
 from zbroker.streams.topology import PlannedStep, Stage, Step, has_running_totals
 
 

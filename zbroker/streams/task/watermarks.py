@@ -45,7 +45,7 @@ import msgspec
 
 from zbroker.streams.events import END_OF_TIME, NO_TIME, Events
 from zbroker.streams.task.clock_names import is_sender_to, sender_name
-from zbroker.streams.task.progress import NO_GOAL, Goal, InputClock, Rest, TaskSettings
+from zbroker.streams.task.progress import NO_GOAL, Goal, IdlePromise, InputClock, TaskSettings
 
 
 class Marker(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -168,7 +168,7 @@ class Watermarks:
         clock.silence += seconds
         clock.idle = clock.silence >= self._settings.idle
         if clock.idle:
-            clock.floor = newest
+            clock.lifted_to = newest
             clock.present = max(clock.present, present)
 
     def on_marker(self, source: str, marker: Marker, known: int) -> None:
@@ -179,23 +179,23 @@ class Watermarks:
         """
         clock = self.clocks[sender_name(source, marker.task)]
         clock.highest, clock.idle, clock.ended = max(clock.highest, marker.watermark), marker.idle, marker.ended
-        clock.rested = 0.0
+        clock.promise_held = 0.0
         if marker.idle:
             # The sender has looked at its input since its previous idle marker. So it may now follow the time that was
             # known then. The time that is known now is only offered, until the sender says again that it is idle.
             senders = (other.highest for name, other in self.clocks.items() if is_sender_to(source, name))
-            clock.floor, clock.offered = clock.offered, max(known, *senders)
+            clock.lifted_to, clock.offered = clock.offered, max(known, *senders)
 
-    def on_promise_kept(self, name: str, promise: Rest, seconds: float, newest: int) -> None:
+    def on_promise_kept(self, name: str, promise: IdlePromise, seconds: float, newest: int) -> None:
         """Moves the clock of an idle sender whose promise has held for further seconds.
 
         `newest` is as in `on_silence`.
         """
         clock = self.clocks[name]
-        clock.rested += seconds
+        clock.promise_held += seconds
         if promise.time != NO_TIME:
-            clock.highest = max(clock.highest, min(promise.until, promise.time + int(clock.rested * 1000)))
-        clock.floor = max(clock.floor, min(promise.until, newest))
+            clock.highest = max(clock.highest, min(promise.until, promise.time + int(clock.promise_held * 1000)))
+        clock.lifted_to = max(clock.lifted_to, min(promise.until, newest))
 
     def _own_time(self, clock: InputClock) -> int:
         """Returns the time that a clock has reached by its own records, markers and silence."""
@@ -228,7 +228,7 @@ class Watermarks:
         """Returns a clock's value: its own time, or the time of other inputs to which it was lifted while idle."""
         if name in self.backfilling:
             return NO_TIME
-        return max(self._own_time(self.clocks[name]), self.clocks[name].floor)
+        return max(self._own_time(self.clocks[name]), self.clocks[name].lifted_to)
 
     def newest(self) -> int:
         """Returns the highest own time of all clocks."""

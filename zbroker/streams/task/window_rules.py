@@ -28,8 +28,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 
-from zbroker.streams.lineage import has_windows, lateness_of, later_steps, nodes_of
 from zbroker.streams.operators.base import Clock, Rule
+from zbroker.streams.step_graph import has_windows, lateness_of, later_steps, nodes_of
 from zbroker.streams.task.progress import TaskSettings
 from zbroker.streams.topology import Pipeline, PlannedStep, Repartition, Stage, Step
 

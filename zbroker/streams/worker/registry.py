@@ -56,7 +56,6 @@ from zbroker.formats.row_versions import RESULTS, WINDOWS
 from zbroker.protocol import messages
 from zbroker.protocol.batch import DECODE_ERRORS, PayloadRecord
 from zbroker.shared.topics import MIB, app_errors
-from zbroker.streams.lineage import has_new_state
 from zbroker.streams.tables import check_table, retention_warning, table_topics, topic_command
 from zbroker.streams.task import flaws
 from zbroker.streams.task.backfill import Ends, plan_backfill, present_ends
@@ -73,7 +72,7 @@ from zbroker.streams.task.edits import (
 )
 from zbroker.streams.task.former_writers import former_writers
 from zbroker.streams.task.partition import RemotePartition, describe
-from zbroker.streams.task.progress import FORMAT, NEWEST_FORMAT, StateFormat, marked
+from zbroker.streams.task.progress import FORMAT, StateFormat, marked
 from zbroker.streams.task.restored_inputs import carry_offsets, under_all_ids
 from zbroker.streams.task.scheduler import TOPIC_GONE, Scheduler
 from zbroker.streams.topology import Pipeline, commit_log_topic, internal_topic
@@ -142,7 +141,7 @@ def started(entry: PipelineEntry, pipeline: Pipeline) -> PipelineEntry:
     return msgspec.structs.replace(
         entry,
         stages={name: marked(fingerprint) for name, fingerprint in entry.stages.items()},
-        format=max(entry.format, NEWEST_FORMAT if has_new_state(pipeline) else FORMAT),
+        format=FORMAT,
         software=__version__,
         outlines=outlines(pipeline),
         is_temporary=pipeline.is_temporary,

@@ -93,7 +93,7 @@ def _is_trend(looks: list[FreeSpace]) -> bool:
 def _has_turned(looks: list[FreeSpace]) -> bool:
     """Returns whether free space has stayed above its lowest point for over twice the longest pause in its fall.
 
-    Retention frees a segment now and then. That is no turn while each round ends lower than the last.
+    Retention frees a segment now and then. That is no change of the trend while each round ends lower than the last.
     """
     lows = [looks[0]]
     for look in looks:

@@ -1,4 +1,4 @@
-"""Finds the views that have no worker, from their notes and their workers' reports.
+"""Finds the views that have no worker, from their view notes and their workers' reports.
 
 Each node with a replica of a view's group counts the silence, so that a new coordinator knows it at once. It counts its
 own seconds of work, so that a node which was frozen or has just started blames nobody.

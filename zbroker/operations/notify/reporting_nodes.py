@@ -1,7 +1,7 @@
 """Decides whether a finding that is no longer listed has ended. Pure.
 
-Most findings are known to a single node, their *witness*, and vanish from the list when that node stops answering.
-A witness that has restarted needs time to notice some findings again.
+Most findings are known to a single node, their *reporting node*, and vanish from the list when that node stops
+answering. A reporting node that has restarted needs time to notice some findings again.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ KNOWN_TO_SUBJECT = frozenset({
     "other_disk", "not_voting", "not_in_sync", "node_busy", "services_not_reloaded", "service_failing",
     "service_waiting", "unreachable", "certificate_ending", "node_slow",
 })  # fmt: skip
-"""Codes whose subject is `NODE` or `SERVICE@NODE`. For a code in neither set, any node may be the witness."""
+"""Codes whose subject is `NODE` or `SERVICE@NODE`. For a code in neither set, any node may be the reporting node."""
 MEMORY_S = {
     "disk_filling": 7200, "schema_violations": 3600, "app_failing": 600, "bridge_failing": 600, "mqtt_not_serving": 60,
     "queue_without_workers": 60, "bridge_dropping": 60, "certificate_ending": 60, "mqtt_filling": 60,
@@ -37,8 +37,8 @@ RECOVERED_STATES = {"service_failing": ("running", "waiting"), "service_waiting"
 """Findings that a restart or a move hides, and the states in which a service does not have them."""
 
 
-class Witnesses:
-    """Remembers which nodes cannot be a finding's witness, because they were down whenever the finding was listed."""
+class ReportingNodes:
+    """Remembers which nodes cannot have reported a finding, because they were down whenever it was listed."""
 
     def __init__(self) -> None:
         self._ruled_out: dict[tuple[str, str], set[str]] = {}
@@ -46,7 +46,9 @@ class Witnesses:
     def observe(
         self, cluster: ClusterDescription, services: Sequence[ServiceDescription] | None
     ) -> Callable[[str, str], bool]:
-        """Returns a function that says for a code and a subject whether all possible witnesses know and have answered.
+        """Returns a function that says for a code and a subject whether all nodes that may report it have answered.
+
+        Such a node must also have run for long enough to know of the finding.
 
         Args:
             services: None if the nodes did not say.
@@ -79,7 +81,7 @@ def _has_recovered(code: str, subject: str, services: Sequence[ServiceDescriptio
     copies = [copy for copy in known if copy.name == name and (copy.one_of or copy.node == node)]
     if not copies or any(copy.schedule or copy.state == "stopped" for copy in copies):
         return True
-    # A witness that still has its count of restarts has not forgotten the failure, and so has ended the finding itself.
+    # A node that still has its count of restarts has not forgotten the failure, and so has ended the finding itself.
     remembers = any(copy.node == node and (copy.restarts or 0) >= FAILING_ENDS - 1 for copy in copies)
     needed_s = RECOVERED_S if remembers and code == "service_failing" else FAILING_WINDOW_S
     return any(copy.state in RECOVERED_STATES[code] and (copy.age or 0) >= needed_s for copy in copies)

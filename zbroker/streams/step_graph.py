@@ -25,12 +25,9 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from zbroker.errors import InvalidApp
-from zbroker.streams.operators.process import ProcessFunction
-from zbroker.streams.operators.running import RunningAggregation
 from zbroker.streams.topology import (
     SINK,
     Node,
-    Pipeline,
     PlannedStep,
     Repartition,
     Source,
@@ -77,16 +74,6 @@ def has_open_pairs(*nodes: Node) -> bool:
 def has_named_results(*nodes: Node) -> bool:
     """Returns whether some streams have results of windows or joins, which a correction may withdraw and replace."""
     return has_windows(*nodes) or has_open_pairs(*nodes)
-
-
-def has_new_state(pipeline: Pipeline) -> bool:
-    """Returns whether a pipeline may store what version 0.26 would misread."""
-    return any(
-        (isinstance(step.operator, RunningAggregation | ProcessFunction) and step.operator.ttl is not None)
-        or (step.aggregates.has_last and has_updates(step.inputs[0]))
-        or (step.takes_withdrawals and has_open_pairs(*step.inputs))
-        for step in pipeline.steps
-    )
 
 
 def lateness_of(*nodes: Node) -> int:
