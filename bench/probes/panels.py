@@ -8,32 +8,26 @@ and their rows must be equal. The status is 1 if a goal is missed, or if an answ
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import json
 import os
 import sys
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from unittest import mock
 
 import psycopg
 
 from bench.harness.goals import Goal, Goals
-from bench.harness.results import Results
 from bench.harness.worker import BenchError
-from bench.peers.base import Client
-from bench.peers.zb import Checkout
-from bench.report import table
+from bench.probes.comparison import BASE, CPU, Comparison, Figure, Systems
 from bench.sql.port import Connection, Port
 from bench.sql.workload import DAY, HOURLY_MEANS, ONE_DAY, SENSORS, WEEK, Panel, Readings
 from zbroker import Admin, Producer
 from zbroker.formats.times import now_ms
 from zbroker.testing.nodes import running_node
 
-SCENARIO, CPU, RATIO = "panels", "CPU ms", "CPU time, that with a tenth of the history as 1"
-OWN, BASE = "zbroker", "checkout"
+SCENARIO, RATIO = "panels", "CPU time, that with a tenth of the history as 1"
 ARRIVALS = 15
 """Before each call."""
 WARM_UP_CALLS = 3
@@ -96,10 +90,8 @@ def _cpu_ms(
     return {system: 1000 * (port.cpu_seconds() - before[system]) / calls for system, (port, _) in ports.items()}
 
 
-def figures(
-    folder: Path, systems: Mapping[str, Mapping[str, str]], count: int, runs: int
-) -> Iterator[tuple[str, str, str, float]]:
-    """Yields cases, each with a system, a metric, and one run's value."""
+def figures(folder: Path, systems: Systems, count: int, runs: int) -> Iterator[Figure]:
+    """Measures each panel at each system's port."""
     with contextlib.ExitStack() as stack:
         servers = stack.enter_context(running_node(folder / "node")).servers
         admin, producer = stack.enter_context(Admin(servers)), stack.enter_context(Producer(servers))
@@ -128,32 +120,7 @@ def figures(
                 yield NEWEST, system, RATIO, found[NEWEST][system] / found[NEWEST_OF_FEW][system]
 
 
-def measure(count: int, runs: int, against: Path | None) -> Results:
-    """Returns all figures."""
-    found = Results()
-    systems: dict[str, Mapping[str, str]] = {OWN: {}}
-    if against:
-        systems[BASE] = Checkout(against.absolute()).env
-    with tempfile.TemporaryDirectory(prefix="bench-panels-") as folder:
-        try:
-            for case, system, metric, value in figures(Path(folder), systems, count, runs):
-                found.add(SCENARIO, case, system, Client(system, (), frozenset(), python=True), metric, value)
-        except BenchError as error:
-            found.fail(OWN, SCENARIO, "", str(error))
-    return found
-
-
-def main(argv: Sequence[str] | None = None) -> int:
-    """Prints the figures and the goals, and returns the exit status."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="of 0.28.0; without it, one goal is judged")
-    parser.add_argument("--readings", type=int, default=3_024_000)
-    parser.add_argument("--runs", type=int, default=3)
-    args = parser.parse_args(argv)
-    found = measure(args.readings, args.runs, args.against)
-    print(*table.medians(found), *table.omissions(found), sep="\n")
-    return GOALS.judge(found)
-
+PROBE = Comparison(SCENARIO, GOALS, figures, "0.28.0", "--readings", 3_024_000)
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(PROBE.main(__doc__))

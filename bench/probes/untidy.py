@@ -9,31 +9,27 @@ records hides nothing. The status is 1 if a goal is missed, or if an answer is w
 
 from __future__ import annotations
 
-import argparse
 import json
 import math
 import os
 import subprocess
 import sys
-import tempfile
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import chain, count
+from collections.abc import Callable, Iterator
+from itertools import count
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 from bench.harness.goals import Goal, Goals
-from bench.harness.results import Results
 from bench.harness.worker import BenchError
-from bench.peers.base import Client, cpu_seconds, wait_until_quiet
-from bench.peers.zb import Checkout
-from bench.report import table
+from bench.peers.base import cpu_seconds, wait_until_quiet
+from bench.probes.comparison import BASE, CPU, OWN, Comparison, Figure, Systems
 from bench.sql.port import Port
 from bench.views.site import Program, Site, Size, Tables
 
-SCENARIO, CPU = "untidy", "CPU ms"
-OWN, NATIVE, BASE = "zbroker", "declared", "checkout"
+SCENARIO = "untidy"
+NATIVE = "declared"
 KEYS = 10
 STRAY_EVERY = 1000
 LIVE_RECORDS = 2000
@@ -72,9 +68,6 @@ for sql in [queries[0], *queries]:  # the first loads the modules
     rows = zbroker.query(sql, servers=servers, archive=archive).fetchall()
     print(json.dumps([1000 * (time.process_time() - began), sorted(rows)]))
 """
-
-Figure = tuple[str, str, float]
-"""A case, a system, and its CPU time."""
 
 
 def reading(number: int) -> dict[str, Any]:
@@ -124,7 +117,7 @@ def python(*words: object) -> str:
     return done.stdout
 
 
-def queries(site: Site, systems: Mapping[str, Mapping[str, str]], records: int) -> Iterator[Figure]:
+def queries(site: Site, systems: Systems, records: int) -> Iterator[Figure]:
     """Measures each query over an archive that its own system has written."""
     topics = {OWN: "plugs", BASE: "plugs", NATIVE: "declared"}
     for topic in ("plugs", "declared"):
@@ -150,18 +143,18 @@ def queries(site: Site, systems: Mapping[str, Mapping[str, str]], records: int) 
                 _, *lines = python("-c", MEASURED, site.servers, site.folder / system, *cases.values()).splitlines()
             for case, (cpu_ms, rows) in zip(cases, map(json.loads, lines), strict=True):
                 check(case, rows, answers[case])
-                yield case, system, cpu_ms
+                yield case, system, CPU, cpu_ms
 
 
-def live(site: Site, systems: Mapping[str, Mapping[str, str]]) -> Iterator[Figure]:
+def live(site: Site, systems: Systems) -> Iterator[Figure]:
     """Measures a panel whose period moves, and a view that gets one reading at a time."""
     for system, variables in systems.items():
         topic = f"live_{system}"
         site.admin.create_topic(topic, retention="forever")
         send(site, topic, range(LIVE_RECORDS))
         with mock.patch.dict(os.environ, variables):
-            yield from ((PANEL, system, cpu_ms) for cpu_ms in _panels(site, topic))
-            yield from ((REFRESH, system, cpu_ms) for cpu_ms in _refreshes(site, topic))
+            yield from ((PANEL, system, CPU, cpu_ms) for cpu_ms in _panels(site, topic))
+            yield from ((REFRESH, system, CPU, cpu_ms) for cpu_ms in _refreshes(site, topic))
 
 
 def _panels(site: Site, topic: str) -> Iterator[float]:
@@ -202,31 +195,16 @@ def _repeated(site: Site, work: Callable[[], None], clock: Callable[[], float]) 
         yield 1000 * (clock() - before) / CALLS
 
 
-def measure(records: int, runs: int, against: Path | None) -> Results:
-    """Returns all figures."""
-    found = Results()
-    with tempfile.TemporaryDirectory(prefix="bench-untidy-") as folder, Site(Path(folder), Size(1, runs, 0)) as site:
-        state = {"ZBROKER_STATE_DIR": str(Path(folder, "state"))}
-        systems = {OWN: state} | ({BASE: state | Checkout(against.absolute()).env} if against else {})
-        try:
-            for case, system, cpu_ms in chain(queries(site, systems, records), live(site, systems)):
-                found.add(SCENARIO, case, system, Client(system, (), frozenset(), python=True), CPU, cpu_ms)
-        except BenchError as error:
-            found.fail(OWN, SCENARIO, "", str(error))
-    return found
+def figures(folder: Path, systems: Systems, records: int, runs: int) -> Iterator[Figure]:
+    """Measures all cases on one node."""
+    state = {"ZBROKER_STATE_DIR": str(folder / "state")}
+    systems = {system: {**state, **variables} for system, variables in systems.items()}
+    with Site(folder, Size(1, runs, 0)) as site:
+        yield from queries(site, systems, records)
+        yield from live(site, systems)
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Prints the figures and the goals, and returns the exit status."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="of 0.25.1; without it, only tidy is judged")
-    parser.add_argument("--records", type=int, default=1_000_000)
-    parser.add_argument("--runs", type=int, default=3)
-    args = parser.parse_args(argv)
-    found = measure(args.records, args.runs, args.against)
-    print(*table.medians(found), *table.omissions(found), sep="\n")
-    return GOALS.judge(found)
-
+PROBE = Comparison(SCENARIO, GOALS, figures, "0.25.1", "--records", 1_000_000)
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(PROBE.main(__doc__))

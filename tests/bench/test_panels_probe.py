@@ -15,6 +15,6 @@ from bench.probes import panels
 def test_every_goal_gets_a_figure(monkeypatch):
     monkeypatch.setattr(panels, "WARM_UP_CALLS", 1)
     monkeypatch.setattr(panels, "CALLS", 4)
-    results = panels.measure(count=3000, runs=1, against=ROOT)
+    results = panels.PROBE.measure(size=3000, runs=1, against=ROOT)
     assert results.failed == []
     assert panels.GOALS.are_all_measured(results)

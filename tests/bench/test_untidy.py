@@ -14,7 +14,7 @@ from bench.probes import untidy
 @pytest.mark.keyless("the benchmark has no keys")
 def test_every_goal_gets_a_figure(monkeypatch):
     monkeypatch.setattr(untidy, "CALLS", 5)
-    results = untidy.measure(records=2 * untidy.STRAY_EVERY, runs=1, against=ROOT)
+    results = untidy.PROBE.measure(size=2 * untidy.STRAY_EVERY, runs=1, against=ROOT)
     assert results.failed == []
     assert untidy.GOALS.are_all_measured(results)
 
