@@ -69,6 +69,7 @@ COUNTS = _duckdb(sql=floors.COUNTS)
 SEND = Job("`send`", clients.send, WRITES)
 LONE_SEND = Job("a lone `send`", clients.lone_send, WRITE, CONSTANT)
 CONSUMER = Job("`Consumer`", clients.read, READS)
+KAFKA_CONSUMER = Job("consuming", ports.kafka_consume, READS, size=10_000)
 LAST = Job("`consume --last 10`", commands.consume_last, PYTHON, CONSTANT)
 QUERY = Job("a first `query`", commands.first_query, COUNTS)
 ERASE = Job("`topic erase` of a key", commands.erase, COPY, size=10_000)
@@ -167,7 +168,7 @@ FEATURES: dict[str, tuple[Setup, list[Job]]] = {
     ]),
     "Kafka gateway": (Setup(options={"kafka": {}}), [
         Job("producing", ports.kafka_produce, WRITES, size=10_000),
-        Job("consuming", ports.kafka_consume, READS, size=10_000),
+        KAFKA_CONSUMER,
     ]),
     "bridges": (Setup(), [
         Job("to SQLite", commands.to_sqlite, Floor("SQLite", floors.sqlite_inserts), size=10_000),
@@ -200,5 +201,6 @@ FEATURES: dict[str, tuple[Setup, list[Job]]] = {
     "one record a batch": (Setup(at_once=1), [
         CONSUMER, QUERY, Job("`backup`", commands.backup, COPY),
     ]),
+    "Kafka gateway, one record a batch": (Setup(at_once=1, options={"kafka": {}}), [KAFKA_CONSUMER]),
     "packed segments": (Setup(partitions=1, at_once=1, is_packed=True), [CONSUMER, LAST, QUERY]),
 }  # fmt: skip
