@@ -23,6 +23,7 @@ from bench.harness import load
 from bench.harness.worker import Worker
 from bench.scenarios.wakes import used
 from zbroker import Admin, Consumer, Producer
+from zbroker.shared.security.keys import cluster_key
 from zbroker.testing.nodes import free_ports, wait_for
 
 RATES = {1: 1000, 3: 400}
@@ -68,7 +69,8 @@ def run(probe: str, *, nodes: int, rate: int, seconds: int, usual: bool = False)
 
     Args:
         probe: `module:function`, or empty.
-        usual: the topic and the producer have default settings. Otherwise no record waits for a flush or lingers.
+        usual: the topic and the producer have default settings, and several nodes have a key. Otherwise no record
+            waits for a flush or lingers.
     """
     settings: dict[str, Any] = {} if usual else {"fsync": "interval" if nodes == 1 else "never"}
     load_args = {"rate": rate, "seconds": seconds, "size": 100, "usual": int(usual)}
@@ -78,18 +80,22 @@ def run(probe: str, *, nodes: int, rate: int, seconds: int, usual: bool = False)
             command = [sys.executable, "-m", "bench.probes.probed"]
             return stack.enter_context(Worker(command, kind, probe=probe, out=f"{folder}/{name}.json", **args))
 
+        key = f"{folder}/cluster.key" if usual and nodes > 1 else ""
+        if key:
+            cluster_key(Path(key)).write()
         addresses = {name: f"127.0.0.1:{free_ports()}" for name in "abc"[:nodes]}
+        cluster = {"name": "bench", "nodes": addresses} | ({"key": key} if key else {})
         workers = {}
         for name in addresses:
-            config = {"node": name, "data": f"{name}.data", "cluster": {"name": "bench", "nodes": addresses}}
+            config = {"node": name, "data": f"{name}.data", "cluster": cluster}
             Path(folder, name).write_text(json.dumps(config), encoding="utf-8")
             workers[name] = start("node", name, config=Path(folder, name))
         servers = ",".join(addresses.values())
-        with Admin(servers, timeout=60, key="") as admin:
+        with Admin(servers, timeout=60, key=key) as admin:
             wait_for(lambda: sum(node.alive for node in admin.cluster().nodes) == nodes, 60, "all nodes")
             topic = admin.create_topic("t", partitions=1, replicas=nodes, **settings)
         for name in ("consumer", "producer"):
-            workers[name] = start(name, name, servers=servers, **load_args).ready().go()
+            workers[name] = start(name, name, servers=servers, key=key, **load_args).ready().go()
 
         replicas = dict(zip(("leader", "follower"), topic.partitions[0].replicas, strict=False))
         names = {"producer": "producer", **replicas, "consumer": "consumer"}
@@ -140,7 +146,7 @@ def producer(args: load.LoadArgs) -> dict[str, Any]:
         values.append(value)
 
     options: dict[str, Any] = {} if args.usual else {"linger_ms": 0}
-    with Producer(args.servers, key="", **options) as client:
+    with Producer(args.servers, key=args.key, **options) as client:
         client.send("t", load.warm_value(args)).result(30)
         load.wait_for_start()
         load.paced(args, send, time.sleep)
@@ -151,7 +157,7 @@ def consumer(args: load.LoadArgs) -> dict[str, Any]:
     """Says when each record has arrived."""
     times: list[int] = []
     count = 1 + args.rate * args.seconds
-    with Consumer(args.servers, "t", start="earliest", key="") as client:
+    with Consumer(args.servers, "t", start="earliest", key=args.key) as client:
         client.poll(0.5)
         load.wait_for_start()
         while len(times) < count:

@@ -1,12 +1,12 @@
 """Where the time of a record goes that travels alone: from when it was due until the consumer's application has it.
 
-    python -m bench.probes.stages [--nodes 1 3 | --usual] [--runs 3] [--seconds 6] [--json FILE]
+    python -m bench.probes.stages [--nodes 1 3] [--usual] [--runs 3] [--seconds 6] [--json FILE]
 
 Nodes, a producer and a consumer are processes in which a few calls are wrapped so that they note the monotonic clock,
 which all processes share. A stage is the time from one mark to the next one of the kind that follows; to note a mark
 costs about a microsecond. This looks inside zbroker, as its users do not: the marks are this version's. Latencies as
-users meet them are the scenario `latency`'s. `--usual` takes the way of `python -m bench usual`: one node and default
-settings, so that each record waits for a flush.
+users meet them are the scenario `latency`'s. `--usual` takes the way of `python -m bench usual`: default settings, so
+that each record waits for a flush, and keys on three nodes.
 """
 
 from __future__ import annotations
@@ -39,6 +39,12 @@ TO_THE_CONSUMER = (
     ("consumer ready", "the client checks it and puts it in its place"),
     ("consumer arrived", "the application's thread wakes up, and has the `Record`"),
 )
+TO_THE_FOLLOWER = (
+    *TO_THE_LEADER,
+    ("leader replicating", "the leader checks the batch and gives it its offset"),
+    ("follower replicated", "libzmq and TCP carry it, the first follower wakes up and reads it"),
+)
+FROM_THE_FOLLOWERS = (("leader published", "both answers travel, the leader reads them and commits"), *TO_THE_CONSUMER)
 STAGES = {
     1: (
         *TO_THE_LEADER,
@@ -47,26 +53,39 @@ STAGES = {
         *TO_THE_CONSUMER,
     ),
     3: (
-        *TO_THE_LEADER,
-        ("leader replicating", "the leader checks the batch and gives it its offset"),
-        ("follower replicated", "libzmq and TCP carry it, the first follower wakes up and reads it"),
+        *TO_THE_FOLLOWER,
         ("follower answering", "that follower checks it, writes it and answers"),
-        ("leader published", "both answers travel, the leader reads them and commits"),
-        *TO_THE_CONSUMER,
+        *FROM_THE_FOLLOWERS,
     ),
 }
 """By the number of nodes: the process and mark that end a stage, and the stage in words."""
-USUAL_STAGES = (
-    *TO_THE_LEADER,
-    ("leader appending", "the leader checks the batch and gives it its offset"),
-    ("leader submitting", "the log notes the batch, and makes a request for the disk"),
-    ("leader executing", "a storage thread wakes up"),
-    ("leader flushing", "that thread writes the batch"),
-    ("leader flushed", "the flush"),
-    ("leader completing", "the reactor wakes up"),
-    ("leader published", "the leader commits the batch"),
-    *TO_THE_CONSUMER,
-)
+
+
+def _to_the_disk(role: str) -> tuple[tuple[str, str], ...]:
+    return (
+        (f"{role} submitting", "the log notes the batch, and makes a request for the disk"),
+        (f"{role} executing", "a storage thread wakes up"),
+        (f"{role} flushing", "that thread writes the batch"),
+        (f"{role} flushed", "the flush"),
+        (f"{role} completing", "the reactor wakes up"),
+    )
+
+
+USUAL_STAGES = {
+    1: (
+        *TO_THE_LEADER,
+        ("leader appending", "the leader checks the batch and gives it its offset"),
+        *_to_the_disk("leader"),
+        ("leader published", "the leader commits the batch"),
+        *TO_THE_CONSUMER,
+    ),
+    3: (
+        *TO_THE_FOLLOWER,
+        *_to_the_disk("follower"),
+        ("follower answering", "that follower answers"),
+        *FROM_THE_FOLLOWERS,
+    ),
+}
 
 
 def probe(kind: str) -> Callable[[], Any]:
@@ -120,7 +139,7 @@ def probe(kind: str) -> Callable[[], Any]:
 
 def way_and_rate(nodes: int, *, usual: bool) -> tuple[tuple[tuple[str, str], ...], int]:
     """Returns the stages of a run, and its records a second."""
-    return (USUAL_STAGES, LONE_RATE) if usual else (STAGES[nodes], probed.RATES[nodes])
+    return (USUAL_STAGES[nodes], LONE_RATE) if usual else (STAGES[nodes], probed.RATES[nodes])
 
 
 def measure(nodes: int, seconds: int, *, usual: bool = False) -> dict[str, list[int]]:
@@ -150,16 +169,15 @@ def _way(due: int, marks: list[list[int]]) -> Iterator[int]:
 def main() -> int:
     """Measures, prints a table, and keeps it."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    kinds = parser.add_mutually_exclusive_group()
-    kinds.add_argument("--nodes", type=int, nargs="+", choices=STAGES, default=list(STAGES))
-    kinds.add_argument("--usual", action="store_true", help="one node and default settings")
+    parser.add_argument("--nodes", type=int, nargs="+", choices=STAGES, default=list(STAGES))
+    parser.add_argument("--usual", action="store_true", help="default settings, and keys on three nodes")
     parser.add_argument("--runs", type=int, default=3)
     probed.add_seconds_option(parser, 6)
     parser.add_argument("--json", type=Path)
     args = parser.parse_args()
     begins = head(["python", "-m", "bench.probes.stages", *sys.argv[1:]], {"zbroker": __version__}, runs=args.runs)
     rows = []
-    for nodes in [1] if args.usual else args.nodes:
+    for nodes in args.nodes:
         way, rate = way_and_rate(nodes, usual=args.usual)
         runs = [measure(nodes, args.seconds, usual=args.usual) for _ in range(args.runs)]
         print(f"\n     p50      p90     nodes: {nodes}, records a second: {rate}")

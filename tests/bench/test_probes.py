@@ -19,7 +19,7 @@ def test_a_run_in_which_no_second_counts_is_refused(capsys: pytest.CaptureFixtur
 
 @pytest.mark.soak
 @pytest.mark.processes
-@pytest.mark.parametrize(("nodes", "usual"), [(1, False), (3, False), (1, True)])
+@pytest.mark.parametrize(("nodes", "usual"), [(1, False), (3, False), (1, True), (3, True)])
 def test_every_stage_is_found(nodes: int, usual: bool) -> None:
     found = stages.measure(nodes, seconds=4, usual=usual)
     way, _ = stages.way_and_rate(nodes, usual=usual)
