@@ -27,6 +27,7 @@ from bench.scenarios import fleet
 from bench.sql import goals as sql_goals
 from bench.sql import page as sql_page
 from bench.usual import cases as usual_cases
+from bench.usual import cluster as cluster_cases
 from bench.usual import page as usual_page
 from bench.usual import sealed as sealed_cases
 from bench.views import goals as views_goals
@@ -39,6 +40,7 @@ RESULTS = ROOT / "bench" / "results"
 PUBLISHED = RESULTS / "published.json"
 USUAL = RESULTS / "usual.json"
 SEALED = RESULTS / "sealed.json"
+CLUSTER = RESULTS / "cluster.json"
 PAGES = (ROOT / "README.md", ROOT / "docs/reference/performance.md", ROOT / "docs/reference/benchmarks.md")
 GUIDES = (ROOT / "docs/guides/sd-cards.md",)
 """Pages with a written part, whose other text may name rates too."""
@@ -116,6 +118,26 @@ def sealed(published: Results) -> str:
     """Returns all figures of a sensor's sealed segments."""
     header, *rows = usual_page.own_figures(_sealed_results(), sealed_cases.OWN)
     return sealed_reads(published) + "\n" + table(header, rows)
+
+
+def _cluster_results() -> Results:
+    return usual_page.publishable(CLUSTER, cluster_cases.CASES, cluster_cases.PEERS)
+
+
+def cluster(_published: Results) -> str:
+    """Returns the usual jobs on three nodes, beside the best peer."""
+    results = _cluster_results()
+    _, *rows = usual_page.beside_best(results, cluster_cases.CASES)
+    ratios = table(["job", "zbroker, fsync and keys", "best peer", "zbroker is"], [row[:4] for row in rows])
+    return ratios + "\n" + usual_page.conditions(results, cluster_cases.COMMAND)
+
+
+def cluster_medians(_published: Results) -> str:
+    """Returns every system's figures of the usual jobs on three nodes."""
+    results = _cluster_results()
+    header, *rows = usual_page.medians(results, cluster_cases.CASES, cluster_cases.PEERS)
+    run = usual_page.conditions(results, cluster_cases.COMMAND) + usual_page.versions(results, cluster_cases.PEERS)
+    return run + "\n" + table(header, rows)
 
 
 def slower(results: Results) -> str:
@@ -242,6 +264,7 @@ def box(_published: Results) -> str:
 
 WRITERS: dict[str, Callable[[Results], str]] = {
     **{writer.__name__: writer for writer in (headline, usual, usual_medians, sealed_reads, sealed)},
+    **{writer.__name__: writer for writer in (cluster, cluster_medians)},
     **{writer.__name__: writer for writer in (slower, conditions, medians, clients, lan, growth, sizing, box)},
     "losses": lambda _: table(LOSS_HEADER, losses.rows(RESULTS)),
     "queues": lambda _: queues(RESULTS / "queues.json"),

@@ -1,4 +1,4 @@
-"""The usual jobs. Each gives one figure, from one node and one partition."""
+"""The usual jobs. Each gives one figure, from one partition."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ FEWER = {
     "rabbitmq": {"single": 5_000},
 }
 """The counts of the peers whose clients take long to fill such a topic."""
+WARM_UP_COUNT = 6000
+"""The requests that warm up a cluster of Kafka."""
 QUICK_DIVISOR = 100
 LONE_RATE = 47
 """Records a second; a prime, so that they do not fall into step with a system's timers."""
@@ -68,12 +70,13 @@ def send(environment: Environment, client: Client, call: str) -> Figures:
 
 
 def filled(environment: Environment, shape: str) -> dict[str, Any]:
-    """Returns the `topic` and `count` of readings that all runs share, and that have been read once to warm up."""
+    """Returns the `topic`, `count` and `servers` of readings that all runs share. They are read once to warm up."""
     if shape not in environment.shared:
         client = environment.system.clients[0]
-        counts = COUNTS | FEWER.get(environment.system.name, {})
+        counts = COUNTS | FEWER.get(environment.system.driver.name, {})
         args = {"topic": environment.new_name(), "count": scaled(environment, counts[shape])}
         environment.servers.create(args["topic"])
+        args["servers"] = environment.servers.servers  # NATS lists the newest topic's leader first
         if run(environment, client, "write", call=shape, seconds=200, **args)["records"] < args["count"]:
             raise BenchError("the topic could not be filled in time; is the machine busy?")
         run(environment, client, "read", **args)
@@ -108,41 +111,48 @@ def large_json(environment: Environment, client: Client, mib: int, indent: int) 
     return {"MiB/s": found["rate"] / (1 << 20)}
 
 
-def start(environment: Environment) -> None:
-    """Starts a system with its own durability. Kafka then gets load, so that the JVM compiles its paths."""
+def warm_up(environment: Environment) -> None:
+    """Waits until new servers are quiet. Kafka first gets load, so that the JVM compiles its paths."""
     system = environment.system
-    deploy(environment, Deployment(1, system.fsync))
     if system.driver.name == "kafka" and not environment.plan.quick:
-        one_way(environment, system.clients[0], "latency_consume", rate=2000, seconds=12, linger=0)
+        if environment.servers.deployment.nodes == 1:
+            one_way(environment, system.clients[0], "latency_consume", rate=2000, seconds=12, linger=0)
+        else:  # a cold cluster would fall minutes behind that pace. Its followers fetch as a consumer does
+            with environment.topic() as topic:
+                run(
+                    environment, system.clients[0], "write", topic=topic, call="single", count=WARM_UP_COUNT, seconds=60
+                )
         for _ in range(3):
             send(environment, system.clients[0], "plain")
     wait_until_quiet(environment.servers.pids)
 
 
 def case(name: str, action: str, job: Callable[..., Figures], **args: Any) -> Case:
-    """Returns a case for the clients that know the action."""
+    """Returns a case for the clients that know the action. Without a deployment, it runs on one node."""
 
     def measure(environment: Environment, client: Client) -> Figures:
         if environment.running is None:
-            start(environment)
+            deploy(environment, Deployment(1, environment.system.fsync))
+        if "warm" not in environment.shared:
+            warm_up(environment)
+            environment.shared["warm"] = True
         return job(environment, client, **args)
 
     return Case(SCENARIO, name, None, action, measure)
 
 
-HEADLINE = (
-    case("a lone record reaches its consumer", "lone", one_way, receiver="latency_consume"),
-    case("`send` with JSON and a key", "send", send, call="plain"),
-    case("reading a batched topic", "read", read, shape="batched"),
-    case("reading a sensor's topic, one record in each batch", "read", read, shape="single"),
-)
+LONE = case("a lone record reaches its consumer", "lone", one_way, receiver="latency_consume")
+SEND = case("`send` with JSON and a key", "send", send, call="plain")
+READ = case("reading a batched topic", "read", read, shape="batched")
+JOB = case("a job reaches its worker", "job", one_way, receiver="latency_work")
+HEADLINE = (LONE, SEND, READ, case("reading a sensor's topic, one record in each batch", "read", read, shape="single"))
 """The cases that the README shows."""
 CASES = (
     *HEADLINE,
     case("a sensor's topic through Kafka's protocol", "fetch", read, shape="single"),
     case("`send` with headers", "headers", send, call="headers"),
     case("`send` with `partition=`", "partition", send, call="partition"),
-    case("a job reaches its worker", "job", one_way, receiver="latency_work"),
+    JOB,
     case("an MQTT device sends five values, and waits for each", "mqtt", five_values),
     case("a sensor's topic in a stream app", "own", app),
     case("`consume --csv`", "own", read, shape="batched", reader="to_csv"),

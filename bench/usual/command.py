@@ -1,6 +1,6 @@
 """Measures the usual jobs with default settings, beside the peers' Python clients, and checks their results.
 
-The systems take turns at each case. The exit status is 1 if a measurement fails. To judge a change:
+The systems take turns. The exit status is 1 if a measurement fails. To judge a change:
 
     python -m bench usual --peers none --against ../other-checkout --case sensor
 """
@@ -18,7 +18,7 @@ from bench.harness.session import Plan, Session
 from bench.peers.zb import Checkout, ZBroker
 from bench.report import table
 from bench.report.figures import number
-from bench.usual import sealed
+from bench.usual import cluster, sealed
 from bench.usual.cases import CASES, SCENARIO
 from bench.usual.page import lead, with_unit
 from bench.usual.systems import PEERS, own
@@ -27,16 +27,15 @@ from bench.usual.systems import PEERS, own
 def main(argv: Sequence[str]) -> int:
     """Measures the chosen cases; returns 1 if anything failed."""
     args, found = arguments(argv), Results()
-    keys.choose(False)
-    systems = [own(ZBroker())]
-    if args.against:
-        systems.append(own(Checkout(args.against.absolute())))
-    for name in args.peers:
-        if why := PEERS[name].driver.why_not():
+    keys.choose(args.cluster)
+    drivers = [ZBroker(), Checkout(args.against.absolute())] if args.against else [ZBroker()]
+    systems = list(map(cluster.own if args.cluster else own, drivers))
+    for peer in args.peers:
+        if why := peer.driver.why_not():
             print(f"skipped: {why}", flush=True)
-            found.skip(name, SCENARIO, "", why)
+            found.skip(peer.name, SCENARIO, "", why)
         else:
-            systems.append(PEERS[name])
+            systems.append(peer)
     plan = Plan(quick=args.quick, runs=args.runs or (1 if args.quick else 3))
     versions = {system.name: system.driver.version() for system in systems}
     found.head = head(["python -m bench usual", *argv], versions, quick=plan.quick, runs=plan.runs)
@@ -45,8 +44,10 @@ def main(argv: Sequence[str]) -> int:
         if args.json:
             found.write(args.json)
 
+    say = partial(print, flush=True)
     try:
-        Session(plan, systems, args.cases, found, partial(print, flush=True), keep, is_turn_one_case=True).run()
+        # A cluster starts anew for each turn, so its turn has all cases.
+        Session(plan, systems, args.cases, found, say, keep, is_turn_one_case=not args.cluster).run()
     except KeyboardInterrupt:
         found.fail("", "", "", "interrupted")
     keep()
@@ -77,18 +78,23 @@ def arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--runs", type=int, help="3; 1 with --quick")
     parser.add_argument("--quick", action="store_true", help="for development: small and cold; never published")
     parser.add_argument("--json", type=Path, help="where every value goes")
-    parser.add_argument("--sealed", action="store_true", help="the cases of a sensor's sealed segments instead")
+    others = parser.add_mutually_exclusive_group()
+    others.add_argument("--sealed", action="store_true", help="the cases of a sensor's sealed segments instead")
+    others.add_argument(
+        "--cluster", action="store_true", help=f"four cases on three nodes with keys, beside {','.join(cluster.PEERS)}"
+    )
     args = parser.parse_args(argv)
     if args.sealed and args.against:
         parser.error("--sealed measures only this checkout")
-    known = sealed.CASES if args.sealed else CASES
+    known, peers = (cluster.CASES, cluster.PEERS) if args.cluster else (sealed.CASES if args.sealed else CASES, PEERS)
     args.cases = [case for case in known if args.case in case.name]
     if not args.cases:
         case_names = "; ".join(case.name for case in known)
         parser.error(f"no case has {args.case!r} in its name; there are: {case_names}")
-    args.peers = {"all": list(PEERS), "none": []}.get(args.peers, args.peers.split(","))
-    if unknown := [name for name in args.peers if name not in PEERS]:
-        parser.error(f"there is no peer {', '.join(unknown)}; there are {peer_names}")
+    names = {"all": list(peers), "none": []}.get(args.peers, args.peers.split(","))
+    if unknown := [name for name in names if name not in peers]:
+        parser.error(f"there is no peer {', '.join(unknown)}; there are {','.join(peers)}")
+    args.peers = [peers[name] for name in names]
     if args.runs is not None and args.runs < 1:
         parser.error("--runs must be above 0")
     return args

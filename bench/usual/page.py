@@ -1,8 +1,8 @@
-"""The tables of README and docs that are written from `bench/results/usual.json` and `sealed.json`."""
+"""The tables of README and docs that are written from `bench/results/usual.json`, `sealed.json` and `cluster.json`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from bench.harness.results import Results, Row, best, better
@@ -61,12 +61,12 @@ def beside_best(results: Results, cases: Iterable[Case]) -> list[list[str]]:
     return lines
 
 
-def medians(results: Results) -> list[list[str]]:
+def medians(results: Results, cases: Iterable[Case] = CASES, peers: Collection[str] = tuple(PEERS)) -> list[list[str]]:
     """Returns a table with its header: a column for each system, and a row for each case."""
-    lines = [["job", "zbroker, fsync", *(peer.title for peer in PEERS.values())]]
-    for case in CASES:
+    lines = [["job", "zbroker, fsync", *(PEERS[name].title for name in peers)]]
+    for case in cases:
         rows = rows_of(results, case)
-        cells = [with_spread(rows[name]) if name in rows else "" for name in ("zbroker", *PEERS)]
+        cells = [with_spread(rows[name]) if name in rows else "" for name in ("zbroker", *peers)]
         lines.append([f"{case.name}, {rows['zbroker'].metric.split()[-1]}", *cells])
     return lines
 
@@ -88,7 +88,7 @@ def conditions(results: Results, command: str = "python -m bench usual") -> str:
     )
 
 
-def versions(results: Results) -> str:
+def versions(results: Results, peers: Iterable[str] = tuple(PEERS)) -> str:
     """Returns a sentence with the versions of the peers and their clients."""
-    peers = dict.fromkeys(f"{peer.driver.title} ({results.head['versions'][name]})" for name, peer in PEERS.items())
-    return f"The peers are {', '.join(peers)}.\n"
+    titles = dict.fromkeys(f"{PEERS[name].driver.title} ({results.head['versions'][name]})" for name in peers)
+    return f"The peers are {', '.join(titles)}.\n"

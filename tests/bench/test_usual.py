@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest import mock
+
 import pytest
 
 from bench.harness.load import LoadArgs
@@ -9,11 +15,11 @@ from bench.harness.results import Results
 from bench.harness.session import Case, Environment, Plan, Session
 from bench.harness.worker import BenchError
 from bench.peers.base import Deployment
-from bench.peers.zb import Checkout
+from bench.peers.zb import Checkout, ZBroker
 from bench.report import pages
-from bench.usual import cases, command, page, sealed, systems, workload
+from bench.usual import cases, cluster, command, page, sealed, systems, workload
 
-LONE, SEND = cases.HEADLINE[:2]
+LONE, SEND = cases.LONE, cases.SEND
 
 
 @pytest.mark.parametrize("numbers", [[0, 1], [0, 1, 1, 2], [0, 2, 1]], ids=["lost", "doubled", "reordered"])
@@ -40,6 +46,34 @@ def test_systems_take_turns_at_each_case():
     peers = [systems.PEERS["nats"], systems.PEERS["redis"]]
     Session(Plan(runs=2), peers, [case("a"), case("b")], Results(), is_turn_one_case=True).run()
     assert turns == ["a nats", "a redis", "b nats", "b redis"] * 2
+
+
+def test_clusters_have_keys_and_run_one_at_a_time_and_each_is_warmed_once(monkeypatch):
+    events = []
+
+    def with_fake_servers(system):
+        @contextlib.contextmanager
+        def start(_folder, deployment):
+            events.append(f"{system.name} starts: {deployment}")
+            yield SimpleNamespace(deployment=deployment)
+            events.append("stops")
+
+        return replace(system, start=start, driver=SimpleNamespace(why_not=lambda: None, version=str))
+
+    zbroker = with_fake_servers(cluster.own(ZBroker()))
+    job = cases.case("job", "read", lambda *_: events.append("job") or {})
+    monkeypatch.setattr(cluster, "own", lambda _driver: zbroker)
+    monkeypatch.setattr(cluster, "PEERS", {name: with_fake_servers(peer) for name, peer in cluster.PEERS.items()})
+    monkeypatch.setattr(cluster, "CASES", [replace(case, measure=job.measure) for case in cluster.CASES])
+    monkeypatch.setattr(cases, "warm_up", lambda _environment: events.append("warms"))
+    monkeypatch.setattr(command.keys, "choose", lambda has_keys: events.append(f"keys: {has_keys}"))
+    assert command.main(["--cluster", "--runs", "2"]) == 0
+
+    def turn(name, jobs):
+        return [f"{name} starts: 3 nodes, fsync always", "warms", *["job"] * jobs, "stops"]
+
+    own, nats, kafka = turn("zbroker", 4), turn("nats-fsync", 4), turn("kafka-fsync", 2 * 3)  # Kafka has no jobs
+    assert events == ["keys: True", *own, *nats, *own, *kafka, *nats]
 
 
 def test_clients_and_nodes_are_the_other_checkouts_but_the_load_generators_are_not(tmp_path):
@@ -97,8 +131,11 @@ def test_only_a_whole_measurement_is_published(tmp_path, spoil, reason):
 
 
 @pytest.mark.soak
-@pytest.mark.keyless("the benchmark has no keys")
-@pytest.mark.parametrize(("options", "expected"), [([], cases.CASES), (["--sealed"], sealed.CASES)])
+@pytest.mark.keyless("the benchmark chooses its keys")
+@pytest.mark.parametrize(
+    ("options", "expected"), [([], cases.CASES), (["--sealed"], sealed.CASES), (["--cluster"], cluster.CASES)]
+)
+@mock.patch.dict(os.environ)
 def test_every_case_gives_its_figure(tmp_path, options, expected):
     assert command.main([*options, "--peers", "none", "--quick", "--json", str(tmp_path / "found.json")]) == 0
     found = Results.read(tmp_path / "found.json")
