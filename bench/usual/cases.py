@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from bench.harness.session import Case, Environment, Figures, deploy
-from bench.harness.steps import RATE
+from bench.harness.steps import RATE, still_rising
 from bench.harness.worker import BenchError
 from bench.peers.base import Client, Deployment, wait_until_quiet
 from bench.scenarios import latency
@@ -113,18 +113,24 @@ def large_json(environment: Environment, client: Client, mib: int, indent: int) 
 
 def warm_up(environment: Environment) -> None:
     """Waits until new servers are quiet. Kafka first gets load, so that the JVM compiles its paths."""
-    system = environment.system
-    if system.driver.name == "kafka" and not environment.plan.quick:
-        if environment.servers.deployment.nodes == 1:
-            one_way(environment, system.clients[0], "latency_consume", rate=2000, seconds=12, linger=0)
-        else:  # a cold cluster would fall minutes behind that pace. Its followers fetch as a consumer does
-            with environment.topic() as topic:
-                run(
-                    environment, system.clients[0], "write", topic=topic, call="single", count=WARM_UP_COUNT, seconds=60
-                )
-        for _ in range(3):
-            send(environment, system.clients[0], "plain")
+    if environment.system.driver.name == "kafka" and not environment.plan.quick:
+        warm_up_kafka(environment, environment.system.clients[0])
     wait_until_quiet(environment.servers.pids)
+
+
+def warm_up_kafka(environment: Environment, client: Client) -> None:
+    """Sends lone records and batches. A cluster then gets lone records until their latency stops falling."""
+    is_cluster = environment.servers.deployment.nodes > 1
+    if is_cluster:  # a cold cluster would fall minutes behind a fixed pace
+        with environment.topic() as topic:
+            run(environment, client, "write", topic=topic, call="single", count=WARM_UP_COUNT, seconds=60)
+    else:
+        one_way(environment, client, "latency_consume", rate=2000, seconds=12, linger=0)
+    for _ in range(3):
+        send(environment, client, "plain")
+    speeds: list[float] = []
+    while is_cluster and still_rising(speeds):
+        speeds.append(1 / one_way(environment, client, "latency_consume")[MEDIAN])
 
 
 def case(name: str, action: str, job: Callable[..., Figures], **args: Any) -> Case:
