@@ -119,7 +119,7 @@ def probe(kind: str) -> Callable[[], Any]:
         note("flushing", RealFiles, "flush", lambda _, path: path.endswith(".log"))
         note("flushed", storage.ThreadedStorage, "_complete", lambda _, done: done[0].request.lane == "write")
         note("completing", storage.ThreadedStorage, "completions", lambda _: True)
-        note("replicating", PeerConnections, "send", lambda _, __, ___, batches=(): batches)
+        note("replicating", PeerConnections, "send", lambda _, __, ___, batches=(), *____: batches)
         note("replicated", Broker, "on_peer_message", lambda _, frames, *__: len(frames) > 2)
         note("answering", PeerConnections, "send", lambda _, __, message, *___: hasattr(message, "written"))
         note("published", ZmqListener, "publish", lambda _, __, ___, batch=None: batch)
