@@ -1,8 +1,8 @@
 """Keeps Celery's temporary queues, the *mailboxes*, in the memory of the process that has declared them.
 
-Celery declares such queues for commands, replies and events, and they are too many and too short-lived for a topic
-each. So all their messages travel on a few *shared topics*, and this module puts each message into the local mailboxes
-whose bindings match it. It uses no network.
+Celery declares such queues for commands, replies and events, and they end with their process. They have no topics of
+their own: all their messages travel on three *shared topics*, and this module puts each message into the local
+mailboxes whose bindings match it. It uses no network.
 """
 
 from __future__ import annotations

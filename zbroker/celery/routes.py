@@ -1,4 +1,4 @@
-"""Publishes a message of Celery's: a task goes to the topics of its work queues, anything else to a shared topic.
+"""Publishes a message of Celery's to the topics of the work queues to which it is routed, or to a shared topic.
 
 The *shared topics* carry what Celery sends to temporary queues, such as commands, replies, events and broadcast tasks.
 A task's priority chooses among its queue's topics, and its `eta` becomes a delay in the cluster.

@@ -1,7 +1,8 @@
 """Lets an application's thread wait for a client's thread, in a way that Ctrl-C can interrupt on every platform.
 
-It also refuses the waits that would be deadlocks: those on a client's own thread, as in an `on_delivery` callback, and
-all waits once gevent or eventlet has replaced Python's threads. For that, it keeps the set of the clients' threads.
+It also prevents two deadlocks. It refuses to wait on any client's thread, as in an `on_delivery` callback, and for that
+it keeps the set of these threads. And it refuses to start a client once gevent or eventlet has replaced Python's
+threads.
 """
 
 from __future__ import annotations

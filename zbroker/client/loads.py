@@ -1,8 +1,8 @@
 """Defines and reads what a *load*, a run of `produce --once`, leaves in the cluster to store each row only once. Pure.
 
 A load commits a *checkpoint*, which says how many rows of its input are stored, as the offset metadata of a group. It
-also puts a *label* with the input's name and the row on each record. A restore may bring back rows that the restored
-checkpoint does not count, and the next load recognizes these by their labels.
+also puts a *label* with the input's name and a row's number on each record. A restore may bring back rows that the
+restored checkpoint does not count, and the next load recognizes these by their labels.
 """
 
 from __future__ import annotations

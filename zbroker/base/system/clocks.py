@@ -1,4 +1,4 @@
-"""A monotonic clock for leases. It counts the time in which the machine sleeps, since a lease expires then too."""
+"""A monotonic clock for leases. On Linux it counts while the machine sleeps, since a lease expires then too."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """Asks where the partitions of several topics end at one moment, so that a reader such as a query knows where to stop.
 
-An open transaction *holds back* the offsets from the last stable offset to the high watermark: nobody can read them
-yet. So each end is that range, and `may_hold_back` says whether it can have a record of a wanted period.
+An open transaction *holds back* the offsets from the last stable offset to the high watermark: a reader of committed
+records cannot get them yet. So each end is that range, and `may_hold_back` says whether it can have a record of a
+wanted period.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Builds the answers that list and describe consumer groups: their state, their members, and their offsets.
 
-A group is `stable` once every member has its target assignment, and `assigning` until then. For a group that a Kafka
-gateway holds, the answers show the Kafka clients behind the gateway.
+A group is `stable` once every member has its target assignment, and `assigning` until then. Without members it is
+`empty`. For a group that a Kafka gateway holds, the answers show the Kafka clients behind the gateway.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 A *copy* is what a bridge, a view or a stream app has made of the records. The nodes cannot look into it. But its
 program reads the topic in a group, and commits with its offsets the last erasure that it has followed, or what keeps it
-from following. This module compares that with the topic's erasures.
+from following. For a view, the erasures of its own topic show how far it has followed. This module compares that with
+the topic's erasures.
 """
 
 from __future__ import annotations

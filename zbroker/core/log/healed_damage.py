@@ -1,7 +1,8 @@
 """Finds out at a log's recovery whether offsets that were recorded as damaged can be read again.
 
-A checkpoint lists the damaged ranges, and readers skip them. But the disk may have failed only for a while, or an
-operator may have put the files back. So their segments are scanned, and a range is forgotten if all of them are intact.
+A checkpoint lists the damaged ranges, and readers get no records from them. But the disk may have failed only for a
+while, or an operator may have put the files back. So their segments are scanned, and a range is forgotten if all of
+them are intact.
 """
 
 from __future__ import annotations

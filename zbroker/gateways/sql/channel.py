@@ -68,7 +68,7 @@ class Cancel(msgspec.Struct, tag=True, frozen=True):
     number: int
 
 
-class RowData(msgspec.Struct, tag=True, frozen=True):
+class RowData(msgspec.Struct, tag="Rows", frozen=True):
     """Whole messages for the client, each with one row. If `data` is empty, the earlier rows do not count."""
 
     number: int

@@ -1,8 +1,8 @@
 """Starts and ends the *databases* of `zbroker sql`: one process with DuckDB for each user.
 
-A database reads topics with its user's key, so users share no records. It starts with the user's first statement, and
-ends after `IDLE_MAX_S` without one. There are at most `DATABASES_MAX`: another user takes the place of the one that has
-been idle for longest, and is refused if all are busy.
+A database reads topics with its user's key, so users share no records. In a cluster without keys, all clients share one
+database. A database starts with its user's first statement, and ends after `IDLE_MAX_S` without one. There are at most
+`DATABASES_MAX`: another user takes the place of the one that has been idle for longest, and is refused if all are busy.
 """
 
 from __future__ import annotations

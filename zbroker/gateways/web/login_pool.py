@@ -1,8 +1,8 @@
 """Keeps the *logins* of `zbroker web`: each user's open clients of the cluster, which its requests share.
 
 Opening them takes handshakes, so a login is kept for a while after its last request. But each takes open files, which
-are limited. When a new user needs files, the login that has been idle for longest is closed. If all are busy, the new
-user waits briefly, and is then refused.
+are limited. When a new user needs files, the login that has been idle for longest is closed. If all are busy, files are
+borrowed from those for connections. Failing that, the new user waits briefly, and is then refused.
 """
 
 from __future__ import annotations

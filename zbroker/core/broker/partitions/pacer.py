@@ -1,7 +1,7 @@
 """Spreads the opening and deleting of a large topic's partitions over several turns of the node's loop.
 
-Thousands of them at once would keep the node from answering clients and peers. So at most `STEPS_A_TICK` are taken
-between two ticks, and the others wait in order.
+Thousands of them at once would keep the node from answering clients and peers. So only `STEPS_A_TICK` are opened or
+deleted right away. The others wait in order, and each tick takes as many again.
 
 That holds only while the node serves, when any partition that it opens is a new one. A node that starts or stops does
 everything at once: it may call its shutdown clean only if it has recovered every log.

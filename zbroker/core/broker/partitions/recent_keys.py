@@ -3,9 +3,9 @@
 A compare-and-set says: append this only if its key has no record from offset N on. Without this memory, the leader
 could only require that the log still ends at N, and any write to another key would cause a conflict.
 
-Every key of the records from `_known_from` to `_end_offset` is in `_older` or `_newer`. The keys are kept in memory
-only, from a partition's first such write on. What is not known counts as changed, and what is forgotten is never
-learned again. So a condition that has failed fails for every later attempt, at any leader.
+The hash of every key of the records from `_known_from` to `_end_offset` is in `_older` or `_newer`. The keys are kept
+in memory only, from a partition's first such write on. What is not known counts as changed, and what is forgotten is
+never learned again. So a condition that has failed fails for every later attempt, at any leader.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 An erasure stays in its topic's metadata for good, so their size is limited, for each topic and for the cluster. A
 repeated request changes nothing, since an erasure is recognized by its id or its name. The replicas remove the records
-later, when they apply the metadata. Every function is pure.
+later, after they have applied the metadata. Every function is pure.
 """
 
 from __future__ import annotations

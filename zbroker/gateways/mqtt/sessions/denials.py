@@ -1,8 +1,8 @@
 """Handles messages that their user has no right to publish, and remembers who has lately sent one, for a finding.
 
-Before MQTT 5, a server cannot refuse a single message: it can only acknowledge it. Nothing acknowledged may be lost, so
-such a message is stored in a topic for administrators, and so is a forbidden will. Other forbidden messages are
-dropped. The device may never notice either, which is why the node reports the user.
+Before MQTT 5, a server cannot refuse a single message with QoS 1 or 2: it can only acknowledge it. Nothing acknowledged
+may be lost, so such a message is stored in a topic for administrators, and so is a forbidden will. Other forbidden
+messages are dropped. The device may never notice either, which is why the node reports the user.
 """
 
 from __future__ import annotations

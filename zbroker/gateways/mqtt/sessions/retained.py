@@ -1,8 +1,8 @@
 """Keeps the newest retained message of each MQTT topic, within limits, and finds those that match a filter.
 
 MQTT gives these messages to every new subscription. Their MQTT topics are kept sorted, so a filter looks only at those
-that begin as it does. When their number or their bytes exceed a limit, messages of the host that holds most are given
-up, so that one faulty device cannot push out the others'.
+that begin as it does. When their number or their bytes exceed a limit, the user that holds most gives up messages of
+its largest host, so that one faulty device cannot push out the others'.
 
 `messages`, `_topics` and `owners` have the same MQTT topics, except while `apply` makes room.
 """

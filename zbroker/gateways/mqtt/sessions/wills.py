@@ -80,8 +80,8 @@ class Wills:
     """The wills of clients that have left.
 
     A session has at most one will in `_pending`, and `_doubted` lists exactly those of them that are doubted. A waiting
-    will is never due before its `delay_end`. A will stays in its saved session until it is cancelled or its write has
-    ended, so the next server inherits a will that this one has not published.
+    will is never due before its `delay_end`. A will stays in its saved session until it is cancelled, its write has
+    ended or its client has connected again, so the next server inherits a will that this one has not published.
     """
 
     def __init__(self, log: Log, changes: Changes, denials: Denials, clock: RunClock) -> None:

@@ -1,7 +1,8 @@
-"""Remembers who has sent each message that is not committed yet, since its record does not say so.
+"""Remembers who has sent messages that are not committed yet, since their records do not say so.
 
 The server needs that for two things. A retained message counts towards the limits of its sender. And when uncommitted
-messages reach their limit of bytes, clients that have few of them may go on, while the one that floods has to wait.
+messages reach their limit of bytes, clients that have few of them may go on, while the one that floods has to wait. So
+only retained messages are always noted, and the others only while much is uncommitted.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Finds the topic that stores the messages of an MQTT topic, by the present routes or by former ones.
 
-A record reaches subscribers only if it lies in the topic to which its key is routed. But the routes can change while
-older records still wait for an absent session. So the former routes are kept as an *era*, with the offsets at which
-they ended, until no session needs a record from before those offsets.
+A record reaches subscribers only if it lies in the topic to which its key is routed, or is a refused will. But the
+routes can change while older records still wait for an absent session. So the former routes are kept as an *era*, with
+the offsets at which they ended. A take-over forgets an era if no record from before those offsets is needed any more.
 """
 
 from __future__ import annotations
