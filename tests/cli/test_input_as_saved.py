@@ -7,8 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from zbroker.cli.commands import produce
+from zbroker.formats.file_text import TextDecoder
 from zbroker.formats.record_format import RecordSplitter
-from zbroker.formats.text_input import SurpriseFinder, TextDecoder
+from zbroker.formats.text_input import SurpriseFinder
 
 LIMIT = 2000
 

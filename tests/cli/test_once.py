@@ -58,6 +58,28 @@ def test_the_note_on_the_encoding_is_not_repeated(topic):
     assert "Windows-1252" not in topic.load(data + b"2,5\n", "--csv")
 
 
+@pytest.mark.parametrize("end", ["\n", ""])
+def test_a_file_keeps_the_encoding_of_its_loaded_part(topic, end):
+    """0.28 took this line for Windows-1252 by itself, and stored the same checkpoint. chardet takes it for UTF-8."""
+    topic.load(f"word\nFuß…{end}".encode("cp1252"), "--csv", "--encoding", "cp1252", "--finished")
+    topic.load("word\nFuß…\nGröße\n".encode("cp1252"), "--csv")
+    topic.load("word\nFuß…\nGröße\nété\n".encode(), "--csv")  # saved again as UTF-8
+    assert topic.values() == [{"word": word} for word in ("Fuß…", "Größe", "été")]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "cp1252"])
+def test_a_loaded_part_in_ascii_leaves_the_encoding_open(topic, encoding):
+    topic.load("word\nplain\n", "--csv")
+    topic.load("word\nplain\nété\n".encode(encoding), "--csv")
+    assert topic.values() == [{"word": "plain"}, {"word": "été"}]
+
+
+def test_a_row_in_another_encoding_does_not_change_that_of_the_loaded_rows(topic):
+    data = "word\nété\n".encode()
+    topic.load(data, "--csv")
+    assert "line 3: found the byte 0xf6" in topic.load(data + "öl\n".encode("cp1252"), "--csv", status=1)
+
+
 def test_a_template_gives_new_rows_their_keys(admin):
     topic = Topic(admin, partitions=3)
     for text in ("n,kw\n1,5\n2,6\n", "n,kw\n1,5\n2,6\n3.0,7\n"):

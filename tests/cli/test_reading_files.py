@@ -214,7 +214,7 @@ def test_what_a_column_holds(text, expected):
         ("d,c\r\r\noven,ERR\r\r\npress,2\r\r\nmill,3\r\r\n", {}, "line 3: 'c' has 'ERR'"),
         ("t,c\n1,2\n", {"columns": ("a", "b")}, "line 1: .* --skip-rows 1 "),
         ("1,2,3\n", {"columns": ("a", "b")}, "line 1: found '3' in column 3"),
-        ("a,b\nü,1\n".encode("cp1252") + "ü,2\n".encode(), {}, "line 3: .* neither all UTF-8"),
+        ("a,b\nü,1\n".encode("cp1252") + "Ł,2\n".encode(), {}, "line 3: .* neither all UTF-8"),
         ("a,,c\n1,2,3\n4,5,6\n", {}, "line 2: found '2' in column 2, which has no name"),
         ("a,,c\nu,v,w\nx,y,z\n", {}, "line 2: found 'v' in column 2, which has no name"),
         ("Title\na,b,\nr,,t\nu,v,w\nx,y,z\n", {}, "line 3: found 't' in column 3, which has no name"),
@@ -229,7 +229,7 @@ def test_what_a_column_holds(text, expected):
         ("a,b\nx,1\ny," + "z" * LIMIT + "\n", {}, "line 3: the row is too large"),
         ('{"a": 1}\n', {}, "use --jsonl"),
         (b"PK\x03\x04\x14\x00", {}, "a workbook"),
-        ("a,b\nx,Печь\n".encode("cp1251"), {}, "line 2: .* --encoding"),
+        ("a,b\nx,Ťuk\n".encode("cp1250"), {}, "line 2: .* --encoding"),
         ("a,b\nü,1\n".encode() + "ü,2\n".encode("cp1252"), {}, "line 3: .* neither all UTF-8"),
         ("a,b\n1,2\n", {"is_csv": False}, "line 1: found 'a,b', expected an object"),
         ('{"a": 1}\n{"a": None}\n', {"is_csv": False}, "line 2: .* true, false and null"),
@@ -380,10 +380,6 @@ def test_a_column_that_could_be_numbers_stays_text_with_a_note(cells):
 @pytest.mark.parametrize("text", ["„zu groß“", "Fuß…", "«\xa0café\xa0»", "Ø\xa012", "“CAFÉ”", "ÄÖÜß", "–„Öl“–", "3×½°"])
 def test_ordinary_windows_1252_text_is_read(text):
     assert read(f"a,ä\n{text},1\n".encode("cp1252")).values == [{"a": text, "ä": 1}]
-
-
-def test_a_sharp_s_before_a_sign_is_not_taken_for_utf_8():
-    assert read("a\nFuß…\n".encode("cp1252")).values == read("a\nFuß…\n").values == [{"a": "Fuß…"}]
 
 
 def test_a_single_column_with_spaces_and_readings_among_words_get_a_note():

@@ -1,14 +1,27 @@
-"""A file's bytes as text with LF, whichever way it was saved. Pure."""
+"""Turns the bytes of a file or a pipe into text with LF, whichever way it was saved. Pure.
+
+ASCII passes through, since it is the same in UTF-8 and in Windows-1252. The first piece that is not ASCII decides the
+encoding, through `choose_encoding`. That choice is never revised: a later byte that does not fit it is an error.
+"""
 
 from __future__ import annotations
 
 import codecs
-import re
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
+from zbroker.base.encodings import (
+    PIECE_MAX,
+    UNIT_MAX,
+    UTF_8,
+    WESTERN,
+    WIDE,
+    WIDE_PIECE,
+    begins_as_ascii,
+    choose_encoding,
+    first_piece,
+)
 from zbroker.formats.rows import BadInput, Note
-from zbroker.formats.text_input import TextDecoder
 
 _OTHER_FILES = {
     b"PK\x03\x04": "a workbook or a ZIP archive; save the sheet as CSV, or unpack it",
@@ -16,23 +29,82 @@ _OTHER_FILES = {
     b"\x1f\x8b": "compressed; pipe it through zcat",
     b"PAR1\x15": "a Parquet file; load it with --parquet FILE",
 }
-_ASCII = bytes(range(128))
-_NOT_ASCII = bytes(range(128, 256))
-_RUN = re.compile(rb"[\x80-\xff]{2,}|[\x81\x8d\x8f\x90\x9d]")
-"""Bytes that may not be Western text: several in a row beyond ASCII, or one that Windows-1252 does not have."""
-_UTF8_CHARACTER = re.compile(rb"[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}")
-_USUAL_UTF8 = (b"\xc2", b"\xc3", b"\xe2\x80", b"\xe2\x82", b"\xe2\x84")
-"""How Western letters and punctuation begin in UTF-8."""
-_SIGNS = "€‚„…‹›‘’“”•–—™\u00a0«»®©°±²³´µ·¼½¾¿¡§ºª£×".encode("cp1252")
-_UMLAUTS = "äöüÄÖÜß".encode("cp1252")
-_SHARP_S_AND_SIGN = re.compile(rb"(?<=[A-Za-z])\xdf[%b]" % _SIGNS.replace(b"\xd7", b""))
-"""As in `groß…`. As UTF-8, it would be a letter of the N'Ko script at the end of a Latin word."""
 _INVISIBLE = "\ufeff\x1a"
 """Byte order marks, which joined files have in the middle, and the end-of-file mark of DOS."""
+_ASCII = bytes(range(128))
+_ADVICE = (
+    "save it as UTF-8, or name its encoding, such as --encoding cp1252 for Western, cp1250 for Central European or "
+    "cp1251 for Cyrillic text"
+)
+
+
+class TextDecoder:
+    """Turns the chunks of a text into UTF-8 with LF. The text's lines may end with LF, CR LF or CR.
+
+    UTF-8 passes through unchecked, so that a caller can reject a bad byte together with only its record.
+
+    Args:
+        encoding: the text's encoding, if it is known.
+        may_be_western: whether Windows-1252 is a candidate besides the Unicode encodings.
+
+    Attributes:
+        encoding: None while all bytes have been ASCII. Once it is set, it stays.
+    """
+
+    def __init__(self, encoding: str | None = None, *, may_be_western: bool = False) -> None:
+        self.encoding = encoding
+        self._narrow = (UTF_8, WESTERN) if may_be_western else (UTF_8,)
+        self._decoder = codecs.getincrementaldecoder(encoding)() if encoding else None
+        self._held = b""
+        self._has_begun = False
+        self._after_cr = False
+
+    def feed(self, chunk: bytes) -> bytes:
+        """Returns the text that is complete with this chunk. An empty chunk is the end.
+
+        Raises:
+            ValueError: the input does not go on in its encoding. The error's cause is the codec's error.
+        """
+        data, self._held = self._held + chunk, b""
+        if self.encoding is None:
+            if chunk and self._needs_more(data):
+                self._held = data
+                return b""
+            self._choose(data)
+        if self._decoder is not None:
+            try:
+                data = self._decoder.decode(data, not chunk).encode()
+            except UnicodeError as error:
+                raise ValueError(f"the input begins as {self.encoding}, but is not; save it as UTF-8") from error
+        if data:
+            after_cr, self._after_cr = self._after_cr, data.endswith(b"\r")
+            data = data.removeprefix(b"\n") if after_cr else data
+        return _with_lf(data)
+
+    def _needs_more(self, data: bytes) -> bool:
+        """Returns whether too few bytes have arrived to decide on. A pipe's complete line never waits."""
+        if not self._has_begun and b"\0" in data[:UNIT_MAX]:
+            return len(data) < WIDE_PIECE and (b"\n" not in data or len(data) < UNIT_MAX)
+        if not self._has_begun and len(data) < UNIT_MAX and not data.endswith(b"\n"):
+            return True
+        piece = first_piece(data)
+        return not piece[-1:].isascii() and len(piece) < PIECE_MAX  # it may end within a character
+
+    def _choose(self, data: bytes) -> None:
+        may_be_wide = not self._has_begun and not begins_as_ascii(data)
+        self._has_begun = True
+        if may_be_wide:
+            self.encoding = choose_encoding(data, (*WIDE, *self._narrow))
+        elif WESTERN not in self._narrow:
+            self.encoding = UTF_8  # no other candidate is left
+        elif not data.isascii():
+            self.encoding = choose_encoding(data, self._narrow)
+        if self.encoding and self.encoding != UTF_8:
+            self._decoder = codecs.getincrementaldecoder(self.encoding)()
 
 
 def read_text(chunks: Iterable[bytes], encoding: str | None, note: Note, loaded_lines: int = 0) -> Iterator[str]:
-    """Yields the text of each chunk. Without an `encoding`, it is UTF-16 or UTF-32, UTF-8, or else Windows-1252.
+    """Yields the text of each chunk. Without an `encoding`, it is UTF-8, UTF-16, UTF-32 or Windows-1252.
 
     Args:
         loaded_lines: the lines that earlier readings have loaded, and whose encoding needs no second note.
@@ -40,29 +112,24 @@ def read_text(chunks: Iterable[bytes], encoding: str | None, note: Note, loaded_
     Raises:
         BadInput: it is no text, or not in one of these encodings.
     """
-    line, held, found = 1, b"", ""
-    unified, stated = TextDecoder(), codecs.getincrementaldecoder(encoding)() if encoding else None
+    line = 1
+    decoder, utf8 = TextDecoder(encoding, may_be_western=True), codecs.getincrementaldecoder(UTF_8)()
     for number, chunk in enumerate(chain(chunks, [b""])):
         if number == 0:
             _refuse_other_files(chunk)
+        was_undecided = decoder.encoding is None
         try:
-            data = stated.decode(chunk, not chunk).encode() if stated else chunk
-            data = held + (unified.feed(data) if data or not chunk else b"")
-        except UnicodeError as error:
-            raise BadInput(line, f"from here on, the input is not {encoding}: {error}") from None
+            data = decoder.feed(chunk)
+            text = utf8.decode(data, not chunk)
         except ValueError as error:
-            raise BadInput(line, str(error)) from None
-        whole = _whole_characters(data) if chunk else len(data)
-        data, held = data[:whole], data[whole:]
+            raise _undecodable(error.__cause__ or error, line, decoder.encoding, is_stated=bool(encoding)) from None
         if b"\0" in data:
-            raise BadInput(line + data.count(b"\n", 0, data.index(0)), "found a NUL byte, expected text")
-        if not found and not data.isascii():
-            is_utf8 = _first_not_utf8(data) is None and not _SHARP_S_AND_SIGN.sub(b"", data).isascii()
-            found = "utf-8" if is_utf8 else "cp1252"
+            line += data.count(b"\n", 0, data.index(0))
+            raise BadInput(line, f"found a NUL byte, expected text; if the input is text, {_ADVICE}")
+        if was_undecided and decoder.encoding == WESTERN:
             found_in_line = line + data.count(b"\n", 0, len(data) - len(data.lstrip(_ASCII)))
-            if not is_utf8 and _first_not_western(data) is None and found_in_line > loaded_lines:
+            if found_in_line > loaded_lines:
                 note("the input is not UTF-8, and is read as Windows-1252; --encoding names another")
-        text = _decode(data, found, line)
         for mark in _INVISIBLE:
             text = text.replace(f"\n{mark}", "\n").removeprefix(mark) if mark in text else text
         line += text.count("\n")
@@ -75,56 +142,18 @@ def _refuse_other_files(start: bytes) -> None:
             raise BadInput(1, f"the input is {what}")
 
 
-def _whole_characters(data: bytes) -> int:
-    """The length without a last character that may go on in the next chunk."""
-    tail = data[-4:]
-    if ascii_part := len(tail.rstrip(_NOT_ASCII)):
-        return len(data) - len(tail) + ascii_part
-    start = max(at for at, byte in enumerate(tail) if byte >= 0xC0 or at == 0) if tail else 0
-    return len(data) - len(tail) + start
+def _with_lf(data: bytes) -> bytes:
+    return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if b"\r" in data else data
 
 
-def _first_not_utf8(data: bytes) -> int | None:
-    try:
-        data.decode()
-    except UnicodeDecodeError as error:
-        return error.start
-    return None
-
-
-def _first_not_western(data: bytes) -> int | None:
-    odd = {run for run in set(_RUN.findall(data)) if not _is_western(run)}
-    return next(found.start() for found in _RUN.finditer(data) if found[0] in odd) if odd else None
-
-
-def _is_western(run: bytes) -> bool:
-    """Returns whether bytes beyond ASCII are Windows-1252, rather than UTF-8 or a word of another script.
-
-    A letter before a sign, as in `groß“` or `café »`, is valid UTF-8 too, but only of rare characters.
-    """
-    if "\ufffd" in run.decode("cp1252", "replace"):
-        return False
-    for character in _UTF8_CHARACTER.findall(run):
-        if character.startswith(_USUAL_UTF8) or character[1:].translate(None, _SIGNS):
-            return False
-    letters = run.translate(None, _SIGNS)
-    return len(letters) < 4 or not letters.translate(None, _UMLAUTS)
-
-
-def _decode(data: bytes, encoding: str, line: int) -> str:
-    if encoding == "cp1252":
-        odd = _first_not_western(data)
-        if odd is None:
-            return data.decode(encoding)
-        at = max(odd, _first_not_utf8(data) or 0)  # up to there, one of the two encodings fits
-    else:
-        try:
-            return data.decode()
-        except UnicodeDecodeError as error:
-            at = error.start
-    raise BadInput(
-        line + data.count(b"\n", 0, at),
-        f"found the byte 0x{data[at]:02x}, and the input is neither all UTF-8 nor all Windows-1252; save it as UTF-8, "
-        "or name its encoding, such as --encoding cp1252 for Western, cp1250 for Central European or cp1251 for "
-        "Cyrillic text",
+def _undecodable(error: BaseException, line: int, encoding: str | None, *, is_stated: bool) -> BadInput:
+    """Returns the refusal for a codec's error in the chunk that begins in `line`."""
+    if is_stated or not isinstance(error, UnicodeDecodeError):
+        return BadInput(line, f"from here on, the input is not {encoding}: {error}")
+    if encoding in WIDE:
+        return BadInput(line, f"the input begins as {encoding}, but is not; {_ADVICE}")
+    return BadInput(
+        line + _with_lf(error.object[: error.start]).count(b"\n"),
+        f"found the byte 0x{error.object[error.start]:02x}, and the input is neither all UTF-8 nor all Windows-1252; "
+        f"{_ADVICE}",
     )

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from itertools import chain
 from zlib import crc32
 
-from zbroker.base.encodings import detect_encoding
+from zbroker.base.encodings import WESTERN, detect_encoding
+from zbroker.formats.file_text import read_text
+from zbroker.formats.rows import BadInput
 
 TEXT_ENDS = (b"\n", b"\r")
 PIECE_SIZE = 1 << 18
@@ -90,3 +94,24 @@ class Fingerprint:
             self.matches = crc32(data[:missing], self.crc) == self._earlier_crc
         self.size += len(data)
         self.crc = crc32(data, self.crc)
+
+
+def loaded_encoding(chunks: Iterable[bytes], size: int, crc: int) -> str | None:
+    """Returns Windows-1252 if an earlier reading has decoded the input so, and None if the encoding is to be detected.
+
+    A checkpoint names no encoding, but its `size` and `crc` are those of the decoded text. They matter for the few
+    Western lines that are valid UTF-8 too, such as `Fuß…`: an earlier release, or a run with `--encoding`, may have
+    loaded such a line as Windows-1252. A loaded part that is all ASCII says nothing about the encoding.
+    """
+    if not size:
+        return None
+    fingerprint, is_ascii = Fingerprint(size, crc), True
+    with suppress(BadInput):
+        # A last line that was loaded without a line end counts with one.
+        for text in chain(read_text(chunks, WESTERN, lambda _note: None), ["\n"]):
+            data = text.encode()[: size - fingerprint.size]
+            is_ascii = is_ascii and data.isascii()
+            fingerprint.add(data)
+            if fingerprint.matches is not None:
+                break
+    return WESTERN if fingerprint.matches and not is_ascii else None

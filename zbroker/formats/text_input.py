@@ -1,4 +1,4 @@
-"""The input of `produce` as text: decodes it, finds its JSON documents, and warns where raw bytes surprise. Pure."""
+"""Reads the input of `produce --json`, and warns if input that is sent as raw bytes looks like saved text. Pure."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterator
 from itertools import chain
 
-from zbroker.base.encodings import detect_encoding
+from zbroker.formats.file_text import TextDecoder
 from zbroker.formats.json_splitter import Pieces, Splitter
 from zbroker.formats.record_format import VALUES_HINT, InputRecord, find_surprise, parse_json
 from zbroker.protocol.messages import TopicSchema
@@ -16,39 +16,6 @@ FIRST_LINE_MAX = 4096
 """Bytes of the first line that are looked at for surprises."""
 
 _LONE_CR = re.compile(rb"\r[^\n]")
-
-
-class TextDecoder:
-    """Turns the chunks of a text into UTF-8 with LF, from UTF-8, UTF-16 or UTF-32 with LF, CR LF or CR."""
-
-    def __init__(self) -> None:
-        self._start = b""
-        self._encoding = ""
-        self._decoder: codecs.IncrementalDecoder | None = None
-        self._after_cr = False
-
-    def feed(self, chunk: bytes) -> bytes:
-        """The text that is complete with this chunk. An empty chunk is the end.
-
-        Raises:
-            ValueError: the input begins as UTF-16 or UTF-32, and does not go on so.
-        """
-        is_end = not chunk
-        if not self._encoding:
-            chunk = self._start = self._start + chunk
-            if len(chunk) < 4 and not is_end and not chunk.endswith(b"\n"):
-                return b""
-            self._encoding = detect_encoding(chunk)
-            self._decoder = None if self._encoding == "UTF-8" else codecs.getincrementaldecoder(self._encoding)()
-        if self._decoder is not None:
-            try:
-                chunk = self._decoder.decode(chunk, is_end).encode()
-            except UnicodeError:
-                raise ValueError(f"the input begins as {self._encoding}, but is not; save it as UTF-8") from None
-        if chunk:
-            after_cr, self._after_cr = self._after_cr, chunk.endswith(b"\r")
-            chunk = chunk.removeprefix(b"\n") if after_cr else chunk
-        return chunk.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if b"\r" in chunk else chunk
 
 
 class SurpriseFinder:
@@ -67,7 +34,7 @@ class SurpriseFinder:
             if chunk and not newline and len(first) < FIRST_LINE_MAX and not _LONE_CR.search(first):
                 return None
             self._start, warning = None, find_surprise(first)
-            self._watches_cr = not first.endswith(b"\r") and detect_encoding(first) == "UTF-8"
+            self._watches_cr = not first.endswith(b"\r")
         if self._watches_cr and b"\r" in chunk and b"\r\n" in chunk:
             self._watches_cr = False
             return "; ".join(filter(None, (warning, find_surprise(b"\r"))))

@@ -14,7 +14,7 @@ from zbroker.base.system.terminal import wait_for_input
 from zbroker.cli.loading.standard_input import InputStopped, is_file
 from zbroker.formats.csv_input import CsvReader
 from zbroker.formats.file_text import read_text
-from zbroker.formats.growing import TEXT_ENDS
+from zbroker.formats.growing import TEXT_ENDS, loaded_encoding
 from zbroker.formats.json_input import JsonLinesReader
 from zbroker.formats.record_format import InputRecord
 from zbroker.formats.row_times import TimeReader
@@ -65,12 +65,17 @@ def load(
     )
     if once and isinstance(reader, CsvReader):
         once.column_types = reader.column_types
-    decode = partial(read_text, encoding=options.encoding, note=sender.note, loaded_lines=options.loaded_lines)
+    file = _File(source) if is_file(source) else None
+    first, is_checked = (b"", True) if file else _start_of_pipe(source)
+    encoding = options.encoding
+    if once and not encoding:
+        encoding = loaded_encoding(file.read() if file else filter(None, [first]), once.loaded.size, once.loaded.crc)
+    decode = partial(read_text, encoding=encoding, note=sender.note, loaded_lines=options.loaded_lines)
 
     def texts(chunks: Iterable[bytes], *, commits: bool) -> Iterable[str]:
         if once is None:
             return decode(chunks)
-        return once.follow(chunks, decode, "\n", ends=TEXT_ENDS, encoding=options.encoding, commits=commits)
+        return once.follow(chunks, decode, "\n", ends=TEXT_ENDS, encoding=encoding, commits=commits)
 
     def check(read_all: Callable[[], Iterable[bytes]]) -> None:
         def one_pass() -> None:
@@ -82,12 +87,10 @@ def load(
             reader.times.restart()
 
     chunks: Iterable[bytes]
-    if is_file(source):
-        file = _File(source)
+    if file:
         check(partial(file.read, checked))
-        chunks, is_checked = file.read(), True
+        chunks = file.read()
     else:
-        first, is_checked = _start_of_pipe(source)
         if is_checked:
             check(lambda: filter(None, [first]))
         chunks = chain(filter(None, [first]), () if is_checked else _chunks(source))
