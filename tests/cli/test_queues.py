@@ -185,7 +185,7 @@ def test_a_job_in_a_missing_partition_is_refused_without_a_request_that_would_be
     operation = queue_operations.alter_jobs("q", "discard", [("t", 0, 0), ("t", 7, 0)])
     operation.send(None)
     topic = messages.Topic(name="t", partitions=[messages.Partition(partition=0)])
-    with pytest.raises(UnknownPartition, match="partitions 0 to 0, not 7"):
+    with pytest.raises(UnknownPartition, match="has partition 0 only, and no partition 7"):
         operation.send([messages.MetadataReply(topics=[topic])])
 
 

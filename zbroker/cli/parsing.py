@@ -15,7 +15,7 @@ from zbroker.base.local_paths import remote_path_problem
 from zbroker.base.text import CONTROL
 from zbroker.base.units import UnitError, parse_duration, parse_servers
 from zbroker.cli.new_cluster import advising_restore_first
-from zbroker.errors import InvalidTopic, OffsetOutOfRange, UnknownPartition
+from zbroker.errors import InvalidTopic, OffsetOutOfRange, no_partition
 from zbroker.formats.escapes import unescape
 from zbroker.formats.times import Start, check_certain, now_ms, parse_start, parse_time
 from zbroker.formats.zones import parse_zone
@@ -425,9 +425,7 @@ def choose_partitions(found: TopicDescription, partition: int | None) -> Sequenc
         return found.partitions
     chosen = [part for part in found.partitions if part.partition == partition]
     if not chosen:
-        last = len(found.partitions) - 1
-        there = "partition 0 only" if last == 0 else f"partitions 0 to {last}"
-        raise UnknownPartition(f"topic {found.name!r} has {there}, and no partition {partition}")
+        raise no_partition(found.name, len(found.partitions), partition)
     return chosen
 
 

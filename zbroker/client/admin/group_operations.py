@@ -40,7 +40,7 @@ from zbroker.errors import (
     GroupNotEmpty,
     InvalidRequest,
     UnknownGroup,
-    UnknownPartition,
+    no_partition,
     UnknownTopic,
     ZBrokerError,
     error_from_code,
@@ -257,7 +257,7 @@ async def _select_partitions(
         numbers = range(len(topic.partitions)) if isinstance(one, str) else [one[1]]
         for number in numbers:
             if not 0 <= number < len(topic.partitions):
-                raise UnknownPartition(f"topic {name!r} has no partition {number}", topic=name)
+                raise no_partition(name, len(topic.partitions), number)
             found[TopicPartition(name, number)] = topic.topic_id
     return found
 

@@ -14,7 +14,7 @@ from zbroker.client.logger import log
 from zbroker.client.network.request_size import split_list
 from zbroker.client.network.routed_request import with_unknown_outcome
 from zbroker.client.records import JobDescription, QueueDescription, Record
-from zbroker.errors import Forbidden, InvalidRequest, UnknownPartition, UnknownQueue, UnknownTopic, ZBrokerError
+from zbroker.errors import Forbidden, InvalidRequest, UnknownQueue, UnknownTopic, ZBrokerError, no_partition
 from zbroker.protocol import messages
 from zbroker.shared.queue_settings import check_queue_name, settings_to_send
 
@@ -172,7 +172,7 @@ async def _check_partitions(jobs: list[messages.JobId]) -> None:
     for topic in (await metadata(sorted(highest))).topics:
         count = len(topic.partitions)
         if topic.error is None and highest.get(topic.name, 0) >= count:
-            raise UnknownPartition(f"topic {topic.name!r} has partitions 0 to {count - 1}, not {highest[topic.name]}")
+            raise no_partition(topic.name, count, highest[topic.name])
 
 
 def _job_id(job: Any) -> messages.JobId:

@@ -39,7 +39,7 @@ from zbroker.client.network.metadata import MetadataCache, TopicView
 from zbroker.client.network.network_client import Body, NetworkClient
 from zbroker.client.records import TopicPartition
 from zbroker.client.topic_patterns import is_pattern, matches
-from zbroker.errors import UnknownPartition, ZBrokerError
+from zbroker.errors import ZBrokerError, no_partition
 from zbroker.protocol import messages
 from zbroker.protocol.erasures import erasures_after, last_erasure_id
 from zbroker.protocol.messages import NO_TOPICS
@@ -300,11 +300,7 @@ class Fetcher:
         self._early_seeks -= early_seeks  # the error is reported once
         for tp in sorted({*(self.settings.partitions or ()), *early_seeks}):
             if tp.topic == view.name and tp.partition >= len(view.leaders):
-                self._report_error(view.name, UnknownPartition(
-                    f"topic {view.name!r} has {len(view.leaders)} partitions, "
-                    f"and no partition {tp.partition}",
-                    topic=view.name, partition=tp.partition,
-                ))  # fmt: skip
+                self._report_error(view.name, no_partition(view.name, len(view.leaders), tp.partition))
                 return
 
     def _on_topic_missing(self, topic: str, error: ZBrokerError) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from zbroker.base.units import Address
 from zbroker.client.network.backoff import is_leadership_change
 from zbroker.client.network.metadata import MetadataCache
-from zbroker.errors import NotLeader, NotReady, RequestTimedOut, ServersUnreachable, UnknownPartition, ZBrokerError
+from zbroker.errors import NotLeader, NotReady, RequestTimedOut, ServersUnreachable, ZBrokerError, no_partition
 
 
 class AnyNode:
@@ -84,8 +84,7 @@ class PartitionLeader(AnyNode):
             return metadata.unknown_topics[topic]
         leader = metadata.leader(topic, self._partition)
         if leader is None and topic in metadata.topics:
-            sentence = f"topic {topic!r} has no partition {self._partition}"
-            return UnknownPartition(sentence, topic=topic, partition=self._partition)
+            return no_partition(topic, len(metadata.topics[topic].leaders), self._partition)
         if leader is None or leader.address is None:
             metadata.refresh_urgently(now)
             return ()

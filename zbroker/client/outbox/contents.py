@@ -23,7 +23,7 @@ from zbroker.client.producer.delivery import ProducerBatch
 from zbroker.client.producer.misfits import misfit_errors
 from zbroker.client.producer.partitioner import partition_of
 from zbroker.client.records import Headers
-from zbroker.errors import InvalidRecord, ZBrokerError, is_schema_refusal
+from zbroker.errors import InvalidRecord, ZBrokerError, is_schema_refusal, no_partition
 from zbroker.protocol.batch import NO_PRODUCER, decode_records, encode_batch, payload_intact, read_header
 
 BATCHES_MAX = 2**28 - 2**24
@@ -187,7 +187,7 @@ class BatchEncoder:
             if partition < count:
                 self.add(share, partition, view, change)
             else:
-                reason = f"topic {view.name!r} has partitions 0 to {count - 1}, and no partition {partition}"
+                reason = no_partition(view.name, count, partition).message
                 change.refused += [Refused(record, reason) for record in share]
 
     def add(self, records: Sequence[SavedRecord], partition: int, view: TopicView, change: Change) -> None:

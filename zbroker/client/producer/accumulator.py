@@ -39,6 +39,7 @@ from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.untold_failures import UntoldFailures
 from zbroker.client.records import Headers
 from zbroker.errors import (
+    no_partition,
     BufferFull,
     ClientClosed,
     InvalidRequest,
@@ -413,11 +414,7 @@ class Accumulator:
             return 0
         if partition is not None:
             if partition >= batches.partition_count:
-                raise UnknownPartition(
-                    f"topic {batches.topic!r} has partitions 0 to {batches.partition_count - 1}, "
-                    f"and no partition {partition}",
-                    topic=batches.topic, partition=partition,
-                )  # fmt: skip
+                raise no_partition(batches.topic, batches.partition_count, partition)
             return partition
         if key is not None:
             return crc32(key) % batches.partition_count

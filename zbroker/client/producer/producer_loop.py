@@ -26,10 +26,11 @@ from zbroker.client.producer.failure_reporter import FailureReporter
 from zbroker.client.producer.late_attempts import LateAttempts
 from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.producer_identity import ProducerIdentity
-from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings, no_partition
+from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings
 from zbroker.client.producer.transaction_manager import TransactionManager, TransactionState, abort_reason
 from zbroker.client.records import RecordMetadata, TopicPartition
 from zbroker.errors import (
+    no_partition,
     ClientClosed,
     KeyRefused,
     TransactionAborted,
@@ -335,7 +336,7 @@ class ProducerLoop(LoopHandler):
     def _enqueue(self, batch: ProducerBatch) -> None:
         view = self.metadata.topics[batch.topic]
         if batch.partition >= len(view.leaders):
-            self._context.fail(batch, no_partition(view, batch.partition))
+            self._context.fail(batch, no_partition(view.name, len(view.leaders), batch.partition))
             return
         tp = TopicPartition(batch.topic, batch.partition)
         queue = self.queues.get(tp)

@@ -78,6 +78,7 @@ from zbroker.client.producer.stalled_partitions import StalledPartitions
 from zbroker.client.producer.transaction_manager import TransactionManager
 from zbroker.client.records import TopicPartition
 from zbroker.errors import (
+    no_partition,
     Conflict,
     DeliveryTimeout,
     MessageTooLarge,
@@ -271,7 +272,7 @@ class Sender:
         if self._loss is not None:
             self.fail_all(self._loss)
         if view is not None and view.topic_id != self.topic_id and self.tp.partition >= len(view.leaders):
-            self.fail_all(no_partition(view, self.tp.partition))
+            self.fail_all(no_partition(view.name, len(view.leaders), self.tp.partition))
         if self.is_empty:
             self._context.stalled.remove(self.tp)
             return None
@@ -734,9 +735,3 @@ class Sender:
         self.epoch += 1
         self._context.late_attempts.note_epoch(self.epoch)
         self._out_of_order_count = 0
-
-
-def no_partition(view: TopicView, partition: int) -> UnknownPartition:
-    """Returns the error for a partition that a topic lacks."""
-    sentence = f"topic {view.name!r} has {len(view.leaders)} partitions, and no partition {partition}"
-    return UnknownPartition(sentence, topic=view.name, partition=partition)
