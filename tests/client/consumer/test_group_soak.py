@@ -25,12 +25,13 @@ import pytest
 from zbroker import Admin, GroupDescription, Producer, ZBrokerError
 from zbroker.testing.journals import (
     Journal,
+    Run,
     duplicates,
     missing,
     pauses,
     taken_over,
 )
-from zbroker.testing.members import MemberProcess
+from zbroker.testing.members import BATCH, MemberProcess
 from zbroker.testing.nodes import ClusterProcesses, wait_for
 
 TOPIC, GROUP = "bench", "survivors"
@@ -114,6 +115,7 @@ class GroupRun:
         self.events: list[tuple[float, str, str]] = []
         """When, what, and to whom."""
         self._numbers = itertools.count(1)
+        self._ends_at_freeze: dict[str, dict[int, int]] = {}
 
     def add(self, instance: str | None = None) -> str:
         """Another member."""
@@ -138,8 +140,23 @@ class GroupRun:
         self.event("kill", name)
         self.members.pop(name).kill()
 
+    def freeze(self, name: str) -> None:
+        self.event("freeze", name)
+        self.members[name].freeze()
+        partitions = self.cluster.admin.describe_topic(TOPIC).partitions
+        self._ends_at_freeze[name] = {one.partition: one.end_offset or 0 for one in partitions}
+
+    def thaw(self, name: str) -> None:
+        self.event("thaw", name)  # first, since the member may learn that it is fenced before this process runs again
+        self.members[name].thaw()
+
     def journals(self) -> list[Journal]:
-        return [member.journal() for member in self.all]
+        journals = {member.name: member.journal() for member in self.all}
+        for at, what, name in self.events:
+            if what == "freeze":
+                thawed_at = next(member.frozen[0][1] for member in self.all if member.name == name)
+                journals[name] = with_poll_in_hand(journals[name], at, thawed_at, self._ends_at_freeze[name])
+        return list(journals.values())
 
     def stable(self, count: int) -> Callable[[], bool]:
         """Whether so many members share everything."""
@@ -157,6 +174,24 @@ class GroupRun:
     def close(self) -> None:
         for member in self.all:
             member.kill()
+
+
+def with_poll_in_hand(journal: Journal, frozen_at: float, thawed_at: float, ends: dict[int, int]) -> Journal:
+    """Dates the records that a frozen member had in hand back to the freeze.
+
+    A member may be frozen after its consumer has handed out records, and before it has written them into its journal.
+    These are the first records after the thaw, fit into one poll, and were in the log at the freeze, whose `ends` are
+    given. Any other record keeps its time, and so counts as handed out after the member's session had expired.
+    """
+    runs, room = list(journal.runs), BATCH
+    fenced_at = journal.when("fenced", thawed_at) or float("inf")
+    for index, run in enumerate(runs):
+        if run.at > thawed_at:
+            room -= run.after - run.first
+            if room < 0 or run.after > ends[run.partition] or run.at > fenced_at:
+                break
+            runs[index] = run._replace(at=frozen_at)
+    return journal._replace(runs=runs)
 
 
 def produce(servers: str, rate: int) -> None:
@@ -199,12 +234,9 @@ def run_faults(scene: GroupRun, rate: int, fsync: str) -> bool:
         time.sleep(3)
         kill_coordinator(scene)
         time.sleep(4)
-        frozen = scene.members[first[3]]
-        scene.event("freeze", frozen.name)
-        frozen.freeze()
+        scene.freeze(first[3])
         time.sleep(session + 3)
-        frozen.thaw()
-        scene.event("thaw", frozen.name)
+        scene.thaw(first[3])
         time.sleep(4)
         scene.stop(first[4])
         time.sleep(3)
@@ -355,6 +387,17 @@ def here(scene: GroupRun) -> int:
 def shares(found: GroupDescription) -> dict[str | None, tuple[tuple[str, int], ...]]:
     """What each static member has."""
     return {member.instance: member.assignment for member in found.members}
+
+
+@pytest.mark.parametrize(
+    ("after", "times"),
+    [([100], [1]), ([100, 200], [1, 1]), ([1001], [9]), ([100, 100 + BATCH], [1, 9])],
+    ids=["in hand", "two runs in hand", "written during the freeze", "more than a poll"],
+)
+def test_only_the_poll_in_hand_is_dated_back_to_the_freeze(after: list[int], times: list[int]) -> None:
+    firsts = [after[0] - 10, *after[:-1]]
+    journal = Journal("m", [Run(9, 0, *offsets) for offsets in zip(firsts, after, strict=True)], [("fenced", 10, [])])
+    assert [run.at for run in with_poll_in_hand(journal, 1, 8, {0: 1000}).runs] == times
 
 
 @pytest.fixture
