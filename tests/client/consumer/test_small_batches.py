@@ -1,4 +1,8 @@
-"""A consumer gives the same records, positions and errors, from single batches, from runs and from packs."""
+"""A consumer gives the same records, positions and errors, from single batches, from runs and from packs.
+
+One difference is meant. Within a batch or a run, the position is the offset of the next record. So if a batch begins
+with erased records, the position before it is its base offset, but within a run it is that of its first record.
+"""
 
 from contextlib import suppress
 from itertools import count, dropwhile
@@ -36,7 +40,7 @@ def erased_offsets(batches):
     return erased
 
 
-def read(broker, options, erased):
+def read(broker, options):
     found = []
     with Consumer(broker.server, "t", **options) as consumer:
         while True:
@@ -48,27 +52,41 @@ def read(broker, options, erased):
                 continue
             # As in any batch, the position in a run passes the following records that are not of the period.
             position = None if records and "until" in options else consumer.position()
-            # It also passes the erased records that follow, so it is compared behind them.
-            position = position and {tp: next(dropwhile(erased.__contains__, count(at))) for tp, at in position.items()}
             found.append((list(map(msgspec.structs.astuple, records)), position))
             if not records:
                 return found
 
 
-def read_in_all_ways(batches, erased):
+def read_in_all_ways(batches):
     with FakeBroker({"t": 1}) as broker:
         log = broker.topics["t"][0]
         for batch in batches:
             header = read_header(batch)
             log.batches.append((header.base_offset, header.next_offset, batch))
             log.end, log.epoch = header.next_offset, max(1, header.leader_epoch)
-        return [step for options in OPTIONS for step in read(broker, options, erased)]
+        return [step for options in OPTIONS for step in read(broker, options)]
+
+
+def assert_same_steps(joined, single, erased):
+    for step, wanted in zip(joined, single, strict=True):
+        if step != wanted:
+            records, position = wanted
+            assert records
+            behind_erased = {tp: next(dropwhile(erased.__contains__, count(at))) for tp, at in position.items()}
+            assert step == (records, behind_erased)
 
 
 @pytest.mark.parametrize("seed", range(17))
 def test_untidy_and_malformed_batches(seed):
     batches = untidy_batches(seed)
+    readings = []
+
+    def read_records():
+        readings.append(read_in_all_ways(batches))
+        return [step[0] for step in readings[-1]]
+
+    assert len(same_without_runs(read_records)) > 300
+    single, in_runs = readings
     erased = erased_offsets(batches)
-    found = same_without_runs(lambda: read_in_all_ways(batches, erased))
-    assert len(found) > 300
-    assert read_in_all_ways(with_packs(batches), erased) == found
+    assert_same_steps(in_runs, single, erased)
+    assert_same_steps(read_in_all_ways(with_packs(batches)), single, erased)
