@@ -69,5 +69,11 @@ def test_what_does_not_go_on_in_its_encoding_is_refused_by_its_line(data, size):
         read(data, size)
 
 
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("end", ["\n", "\r"])
+def test_a_short_first_line_does_not_wait_for_more(encoding, end):
+    assert TextDecoder().feed(f"a,b{end}".encode(encoding)) == b"a,b\n"
+
+
 def test_a_pipe_does_not_wait_for_the_end_of_the_deciding_line():
     assert TextDecoder(may_be_western=True).feed('{"a":"ö"}'.encode("cp1252")) == '{"a":"ö"}'.encode()

@@ -84,7 +84,8 @@ class TextDecoder:
     def _needs_more(self, data: bytes) -> bool:
         """Returns whether too few bytes have arrived to decide on. A pipe's complete line never waits."""
         if not self._has_begun and b"\0" in data[:UNIT_MAX]:
-            return len(data) < WIDE_PIECE and (b"\n" not in data or len(data) < UNIT_MAX)
+            has_line = len(data) >= UNIT_MAX and (b"\n" in data or b"\r" in data)
+            return len(data) < WIDE_PIECE and not has_line
         if not self._has_begun and len(data) < UNIT_MAX and not data.endswith(b"\n"):
             return True
         piece = first_piece(data)
