@@ -1,7 +1,7 @@
 """Turns the bytes of a file or a pipe into text with LF, whichever way it was saved. Pure.
 
 ASCII passes through, since it is the same in UTF-8 and in Windows-1252. The first piece that is not ASCII decides the
-encoding, through `choose_encoding`. That choice is never revised: a later byte that does not fit it is an error.
+encoding, through `base.encodings`. That choice is never revised: a later byte that does not fit it is an error.
 """
 
 from __future__ import annotations
@@ -16,10 +16,10 @@ from zbroker.base.encodings import (
     UTF_8,
     WESTERN,
     WIDE,
-    WIDE_PIECE,
-    begins_as_ascii,
-    choose_encoding,
+    detect_encoding,
+    detect_utf8_or_western,
     first_piece,
+    may_be_wide,
 )
 from zbroker.formats.rows import BadInput, Note
 
@@ -53,7 +53,7 @@ class TextDecoder:
 
     def __init__(self, encoding: str | None = None, *, may_be_western: bool = False) -> None:
         self.encoding = encoding
-        self._narrow = (UTF_8, WESTERN) if may_be_western else (UTF_8,)
+        self._may_be_western = may_be_western
         self._decoder = codecs.getincrementaldecoder(encoding)() if encoding else None
         self._held = b""
         self._has_begun = False
@@ -67,9 +67,10 @@ class TextDecoder:
         """
         data, self._held = self._held + chunk, b""
         if self.encoding is None:
-            if chunk and self._needs_more(data):
-                self._held = data
-                return b""
+            if chunk and (waiting := self._waiting_bytes(data)):
+                data, self._held = data[:-waiting], data[-waiting:]
+                if not data:
+                    return b""
             self._choose(data)
         if self._decoder is not None:
             try:
@@ -81,25 +82,23 @@ class TextDecoder:
             data = data.removeprefix(b"\n") if after_cr else data
         return _with_lf(data)
 
-    def _needs_more(self, data: bytes) -> bool:
-        """Returns whether too few bytes have arrived to decide on. A pipe's complete line never waits."""
-        if not self._has_begun and b"\0" in data[:UNIT_MAX]:
-            has_line = len(data) >= UNIT_MAX and (b"\n" in data or b"\r" in data)
-            return len(data) < WIDE_PIECE and not has_line
-        if not self._has_begun and len(data) < UNIT_MAX and not data.endswith(b"\n"):
-            return True
+    def _waiting_bytes(self, data: bytes) -> int:
+        """Returns how many of the last bytes cannot be decided on before more arrive. A complete line never waits."""
+        is_wide = not self._has_begun and may_be_wide(data)
+        if not self._has_begun and len(data) < UNIT_MAX and (is_wide or not data.endswith(b"\n")):
+            return len(data)
+        if is_wide or not self._may_be_western:
+            return 0
         piece = first_piece(data)
-        return not piece[-1:].isascii() and len(piece) < PIECE_MAX  # it may end within a character
+        may_end_within_character = not piece[-1:].isascii() and len(piece) < PIECE_MAX
+        return len(piece) if may_end_within_character else 0
 
     def _choose(self, data: bytes) -> None:
-        may_be_wide = not self._has_begun and not begins_as_ascii(data)
-        self._has_begun = True
-        if may_be_wide:
-            self.encoding = choose_encoding(data, (*WIDE, *self._narrow))
-        elif WESTERN not in self._narrow:
-            self.encoding = UTF_8  # no other candidate is left
+        if not self._may_be_western or (not self._has_begun and may_be_wide(data)):
+            self.encoding = detect_encoding(data)
         elif not data.isascii():
-            self.encoding = choose_encoding(data, self._narrow)
+            self.encoding = detect_utf8_or_western(data)
+        self._has_begun = True
         if self.encoding and self.encoding != UTF_8:
             self._decoder = codecs.getincrementaldecoder(self.encoding)()
 
@@ -123,7 +122,8 @@ def read_text(chunks: Iterable[bytes], encoding: str | None, note: Note, loaded_
             data = decoder.feed(chunk)
             text = utf8.decode(data, not chunk)
         except ValueError as error:
-            raise _undecodable(error.__cause__ or error, line, decoder.encoding, is_stated=bool(encoding)) from None
+            is_stated = encoding not in (None, WESTERN)  # `--once` passes on the guess of an earlier reading
+            raise _undecodable(error.__cause__ or error, line, decoder.encoding, is_stated=is_stated) from None
         if b"\0" in data:
             line += data.count(b"\n", 0, data.index(0))
             raise BadInput(line, f"found a NUL byte, expected text; if the input is text, {_ADVICE}")
