@@ -44,10 +44,10 @@ from zbroker.errors import (
     InvalidRequest,
     KeyRefused,
     MessageTooLarge,
-    UnknownPartition,
     WaitTimedOut,
     ZBrokerError,
     clone_error,
+    no_partition,
 )
 from zbroker.protocol.loaded_history import attributes_of_load
 
@@ -413,11 +413,7 @@ class Accumulator:
             return 0
         if partition is not None:
             if partition >= batches.partition_count:
-                raise UnknownPartition(
-                    f"topic {batches.topic!r} has partitions 0 to {batches.partition_count - 1}, "
-                    f"and no partition {partition}",
-                    topic=batches.topic, partition=partition,
-                )  # fmt: skip
+                raise no_partition(batches.topic, batches.partition_count, partition)
             return partition
         if key is not None:
             return crc32(key) % batches.partition_count

@@ -56,7 +56,7 @@ import msgspec
 
 from zbroker.base.units import Address
 from zbroker.client.network.backoff import RetryBackoff, is_leadership_change
-from zbroker.client.network.metadata import LeaderAndEpoch, MetadataCache, TopicView
+from zbroker.client.network.metadata import LeaderAndEpoch, MetadataCache
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
 from zbroker.client.network.routed_request import with_unknown_outcome
 from zbroker.client.producer.accumulator import Accumulator
@@ -84,10 +84,10 @@ from zbroker.errors import (
     NotLeader,
     OutOfOrderSequence,
     ProducerFenced,
-    UnknownPartition,
     UnknownProducer,
     ZBrokerError,
     is_schema_refusal,
+    no_partition,
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch, set_producer
@@ -271,7 +271,7 @@ class Sender:
         if self._loss is not None:
             self.fail_all(self._loss)
         if view is not None and view.topic_id != self.topic_id and self.tp.partition >= len(view.leaders):
-            self.fail_all(no_partition(view, self.tp.partition))
+            self.fail_all(no_partition(view.name, len(view.leaders), self.tp.partition))
         if self.is_empty:
             self._context.stalled.remove(self.tp)
             return None
@@ -734,9 +734,3 @@ class Sender:
         self.epoch += 1
         self._context.late_attempts.note_epoch(self.epoch)
         self._out_of_order_count = 0
-
-
-def no_partition(view: TopicView, partition: int) -> UnknownPartition:
-    """Returns the error for a partition that a topic lacks."""
-    sentence = f"topic {view.name!r} has {len(view.leaders)} partitions, and no partition {partition}"
-    return UnknownPartition(sentence, topic=view.name, partition=partition)
