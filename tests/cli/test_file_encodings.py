@@ -31,7 +31,7 @@ def test_short_western_texts_are_read(encoding, size):
 
 @pytest.mark.parametrize("encoding", UNICODE)
 def test_other_scripts_and_tiny_texts_are_read_in_unicode(encoding):
-    for text in ("n\n", "id,上海\n1,温度\n", "id,Печь\n", "id,😀\n", "id," + "度" * PIECE_MAX + "\n"):
+    for text in ("n\n", "id,上海\n1,温度\n", "id,Печь\n", "id,😀\n", "id,face\n1,😀", "id," + "度" * PIECE_MAX + "\n"):
         assert read(text.encode(encoding)) == (text, [])
 
 

@@ -25,6 +25,8 @@ PIECE_MAX = 1024
 WIDE_PIECE = 128
 """The bytes that chardet sees of a text that begins with NUL bytes. It needs a NUL in 3 % of UTF-16's code units, so
 two ASCII characters at the start give it that share."""
+_WIDE_MIN = 16
+"""Without a byte order mark, chardet needs so many bytes of UTF-16 or UTF-32. A shorter text is repeated."""
 _UP_TO_LINE_END = re.compile(rb"[\x80-\xff][^\r\n]*[\r\n]?")
 
 
@@ -55,9 +57,10 @@ def choose_encoding(data: bytes, candidates: Sequence[str]) -> str:
     import chardet  # most inputs are ASCII, and need not wait for this import
 
     if b"\0" in data[:UNIT_MAX]:
-        # Where its lines end is not known yet. chardet needs whole code units, and at least 16 bytes of them.
-        units = data[: min(WIDE_PIECE, len(data) - len(data) % UNIT_MAX)]
-        piece = (units * (WIDE_PIECE // UNIT_MAX))[:WIDE_PIECE]
+        # Where its lines end is not known yet, and chardet needs whole code units.
+        piece = data[: min(WIDE_PIECE, len(data) - len(data) % UNIT_MAX)]
+        if len(piece) < _WIDE_MIN:
+            piece *= _WIDE_MIN // UNIT_MAX
     else:
         piece = first_piece(data)
     names = {codecs.lookup(name).name: name for name in candidates}
