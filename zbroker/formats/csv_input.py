@@ -212,7 +212,7 @@ class CsvReader:
                 while taken < len(lines):
                     is_end = text is None and not self._options.may_grow
                     is_overdue = not is_whole and not taken and open_reads >= OPEN_QUOTE_READS
-                    if is_overdue and self._are_rows(lines[1:]):  # a stray quote would hold up a steady pipe for hours
+                    if is_overdue and self._are_rows(lines[1:]):  # an open quote would hold up a steady pipe for hours
                         block, used = self._parse(lines[:1], 0, first, is_end=True, is_last=False)
                     else:
                         block, used = self._parse(lines, taken, first, is_end=is_end, is_last=text is None)

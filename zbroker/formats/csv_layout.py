@@ -41,7 +41,7 @@ class Layout(NamedTuple):
 
     Attributes:
         header: a name for each column; an empty one where there is no column. Without a header, its line is 0.
-        notes: what the user is told about the layout.
+        notes: the messages that tell the user what was assumed about the layout.
         skip_rows: how many rows below the header are left out.
         doubts: the lines below the header that seem to be no data, each with the question to the user.
         advice: by line, what is added to the problem of a row that may have units.

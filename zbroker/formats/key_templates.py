@@ -7,7 +7,7 @@ import re
 from collections.abc import Sequence
 from typing import NamedTuple
 
-_PART = re.compile(r"(?P<text>[^{}]+)|(?P<brace>\{\{|\}\})|\{(?P<name>[^{}]+)\}|(?P<stray>.)")
+_PART = re.compile(r"(?P<text>[^{}]+)|(?P<brace>\{\{|\}\})|\{(?P<name>[^{}]+)\}|(?P<unpaired>.)")
 
 
 class KeyTemplate(NamedTuple):
@@ -50,7 +50,7 @@ def parse_key_template(text: str) -> KeyTemplate:
     form = b""
     names = []
     for part in _PART.finditer(text):
-        if part["stray"]:
+        if part["unpaired"]:
             raise ValueError(
                 f"found {text!r}, expected a field's name between each pair of braces, as in 'farm/{{device}}/state'; "
                 "write a brace of the key itself twice"

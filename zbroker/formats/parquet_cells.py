@@ -50,7 +50,7 @@ class ParquetColumn:
     is_text: bool = False
 
     def as_compared(self) -> ParquetColumn:
-        """Returns the conversion that `--once` compares. Stored checksums rest on it, so it must never change."""
+        """Returns the conversion that `--once` compares. Stored checksums depend on it, so it must never change."""
         stored_types = tuple("NONE" if kind == ZONED_TIME else kind for kind in self.stored_types)
         return replace(self, stored_types=stored_types, is_text=False)
 

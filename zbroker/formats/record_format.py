@@ -389,7 +389,7 @@ def with_format(form: str, *, terminal: bool) -> FormatRecords:
     }
     template: list[bytes] = []
     fields: list[Callable[[Record], Any]] = []
-    # Texts and letters take turns: "a%kb%%" is split into a, k, b, %, and nothing.
+    # Texts and letters alternate: "a%kb%%" is split into a, k, b, %, and nothing.
     for number, part in enumerate(re.split(r"%(.?)", form, flags=re.DOTALL)):
         if number % 2 == 0:
             template.append(unescape(part).replace(b"%", b"%%"))

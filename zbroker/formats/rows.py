@@ -1,4 +1,4 @@
-"""What the readers of CSV, JSON Lines and Parquet are told, and what they give. Pure."""
+"""Defines the options, the results and the error of the readers of CSV, JSON Lines and Parquet. Pure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""What a bridge has to know of its clients' connections to the nodes."""
+"""Gives a bridge the facts about its consumers and producers that their public API does not offer.
+
+A bridge has to know whether a connection was lost, whether a partition is read to its end, and whether a batch is still
+moving over a slow link. The functions that read a client's private attributes for this are gathered here, so that a
+change of the client affects one module of the bridges.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +26,7 @@ def cluster_id_of(admin: Admin) -> str:
 
 
 def disconnects(client: BaseClient) -> int:
-    """Returns how many connections a client has lost. Behind each loss, a node may have an old disk image."""
+    """Returns how many connections a client has lost. After each, a node may be back from an old disk image."""
     return client._connection.handler.network.disconnects
 
 
@@ -78,7 +83,10 @@ class Upload:
 
     @property
     def moved_at(self) -> float:
-        """The monotonic time at which a batch last moved, as the producer's thread found it after the call before."""
+        """The monotonic time at which a batch last moved.
+
+        Only the producer's thread can measure it. So each call asks for a measurement, and returns the previous one.
+        """
         self._connection.post(self._measure)
         return self._moved_at
 

@@ -1,8 +1,14 @@
-"""Tells all nodes of the bridge's cluster what the bridge has dropped, for the finding `bridge_dropping`.
+"""Reports a bridge's troubles to all nodes of its cluster, which show them as findings in `cluster status`.
 
-It also reports the failed bridges of its file, for `bridge_failing`, since those may lack a topic or a right,
-and the rows of a view that its table lacks.
-A bridge with nothing to report opens no connection for it.
+A bridge often runs unattended, so a warning in its own log is not enough. There are three kinds of report:
+
+- Messages that the bridge has dropped, for the finding `bridge_dropping`. An *overrun* counts too: a time in which the
+  bridge could not read from a publisher, which may have dropped messages meanwhile.
+- The other bridges of the same file of bridges that have failed, for `bridge_failing`. They cannot report for
+  themselves, since they may lack a topic or a right.
+- The rows of a view that the bridge's SQL table lacks, because they do not fit.
+
+A bridge with nothing to report opens no connection for this.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Keeps a source's messages from the start of a bridge until a node has described the topic."""
+"""Keeps a source's messages from the start of a bridge until a node has described the topic.
+
+After a power cut, a bridge may start before its cluster. A publisher keeps nothing for a subscriber that is not
+listening, so the bridge listens at once, and holds these *early* messages in memory with their times of arrival.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ MESSAGE_OVERHEAD = 200
 """Bytes that Python needs for a message besides its content."""
 ENDED_EARLY = "the bridge has ended before its last messages were stored"
 
-Origin = Literal["unkept", "session", "retained"]
+KeptBy = Literal["unkept", "session", "retained"]
 """Who else has a message: nobody, the bridge's MQTT session if there is a session, or the broker from earlier on."""
 
 
@@ -50,7 +54,7 @@ class EarlyMessage(NamedTuple):
     headers: Headers
     arrived_at: float
     """A monotonic time, since the clock of a machine that has just started may be set meanwhile."""
-    origin: Origin
+    kept_by: KeptBy
 
     @property
     def timestamp(self) -> int:
@@ -70,9 +74,9 @@ class EarlyBuffer:
     def is_full(self) -> bool:
         return self._bytes >= BUFFER_BYTES
 
-    def add(self, key: bytes | None, value: bytes, headers: Headers = (), origin: Origin = "unkept") -> None:
+    def add(self, key: bytes | None, value: bytes, headers: Headers = (), kept_by: KeptBy = "unkept") -> None:
         self._job.is_ready = True
-        self.messages.append(EarlyMessage(key, value, headers, monotonic(), origin))
+        self.messages.append(EarlyMessage(key, value, headers, monotonic(), kept_by))
         self._bytes += size_of(key, value, headers)
 
     def give_up(self) -> None:

@@ -1,4 +1,13 @@
-"""The `BridgeRun` that all parts of a bridge share, and `Sink`, the interface of the end that takes records."""
+"""Defines what all parts of a bridge share: the state of one run, its exceptions, and the interface of sinks.
+
+A bridge moves messages from a *source* to a *sink*, and at least one of the two is a topic. The code calls its
+`BridgeRun` the *job*. The job has the settings, counts what was delivered, dropped or set aside, limits repeated
+warnings, and says when to stop. The exceptions decide what happens after a failure: `Away` means wait and try again,
+and `BridgeError` ends the run.
+
+A sink is *done with* a record once the record need not be offered again: it was delivered, set aside or dropped. The
+bridge commits no offset beyond a record that the sink is not done with.
+"""
 
 from __future__ import annotations
 
@@ -66,7 +75,7 @@ class HeldBack(Away):
 
 
 class Stopped(Exception):
-    """The bridge was told to stop, and has no more time to wait."""
+    """The bridge has been asked to stop, and has no more time to wait."""
 
 
 class PositionsMoved(Exception):
@@ -183,7 +192,7 @@ class BridgeRun:
         outage.note(sentence, now, began_at, grace_s=grace_s)
 
     def note_working(self, subject: str) -> None:
-        """Ends a wait of `note_waiting`, and says so if the bridge has told of it."""
+        """Ends a wait of `note_waiting`, and says so if the wait was logged."""
         self.waits.on_success(subject)
         if subject in self._outages:
             _, outage = self._outages[subject]
@@ -260,7 +269,7 @@ class BridgeRun:
         self.stopping.wait(RETRY_S)
 
     def persist(self, attempt: Callable[[], T], subject: str = "away") -> T:
-        """Tries until the other side is there. Raises `Stopped` if the bridge is told to stop before."""
+        """Tries until the other side is there. Raises `Stopped` if the bridge is stopped first."""
         while not self.stopping.is_set():
             try:
                 result = attempt()
@@ -341,19 +350,19 @@ class CopySink(Sink):
         """Removes what it has of the erased records in some partitions. It is called after each `starts`.
 
         Args:
-            noted: by partition, the last applied erasure as the group has it.
+            noted: by partition, the id of the last applied erasure, as it was committed with the group's offsets.
 
         Raises:
             NotFollowed, CannotFollow: some erased records stay.
         """
 
     def follow_compaction(self, topic: Topic, partition: int, compaction: Erasure) -> None:
-        """Takes note that it has got all tombstones that a partition had when its topic was told to compact."""
+        """Takes note that it has got all tombstones that a partition had when a compaction was requested."""
 
     def copy_id(self, topic: str) -> str:  # noqa: ARG002
-        """Returns `Followed.copy_id`, for a sink that relies on what the group has noted."""
+        """Returns an id that changes when the sink is replaced. The erasures are then applied again."""
         return ""
 
     def proof(self, tp: TopicPartition) -> str | None:  # noqa: ARG002
-        """Returns `Followed.proof`, or None to leave it as the group has it."""
+        """Returns the text of a mirror's `OwnPrefix` for the group to store, or None to keep the stored text."""
         return None

@@ -1,4 +1,4 @@
-"""What a bridge is told: its two ends and its options, and which of them go together. Pure."""
+"""Parses a bridge's two ends, holds its options, and checks which of them go together. Pure."""
 
 from __future__ import annotations
 
@@ -18,7 +18,9 @@ SOCKET_SOURCES = ("sub", "pull", "rep")
 SOCKET_SINKS = ("pub", "push", "req")
 SOCKETS = SOCKET_SOURCES + SOCKET_SINKS
 HWM = 1000
+"""The default of `--hwm`, the most messages in a socket's queue. It is also ZeroMQ's default."""
 PUB_HWM = 32
+"""The default for a `pub:` sink. It is low, since each subscriber has a queue, and a message may be large."""
 
 PEERS = dict(zip(SOCKETS, SOCKET_SINKS + SOCKET_SOURCES, strict=True))
 _HOST = r"\[[0-9A-Fa-f:.]+(?:%\w+)?\]|[\w.-]+"

@@ -1,7 +1,9 @@
-"""Decides whether a bridge waits, and for how long it has. Times are monotonic seconds.
+"""Decides whether a bridge is waiting, and for how long it has been. Times are monotonic seconds.
 
-A bridge waits while work that is due makes no progress. Either the work stays unfinished, as in a call that hangs, or
-its attempts keep failing. A bridge with nothing to do has no work that is due.
+A node that runs a bridge as a service asks for its longest wait, and so can report a bridge that is alive but stuck. A
+bridge waits while work that is due makes no progress. Either the work stays unfinished, as in a call that hangs, or its
+attempts keep failing. A bridge with nothing to do has no work that is due. A *subject*, such as "cluster", keeps
+different causes apart.
 """
 
 from __future__ import annotations

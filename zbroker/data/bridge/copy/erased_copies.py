@@ -1,8 +1,14 @@
 """Decides which records of a mirror an erasure of its source reaches. Pure.
 
-A mirror may also have other sites' records and corrected records, with the same keys and times. Only the labels tell
-them apart, and the mirror's own archives, tables and views judge without labels. So the bridge finds the offsets of the
-erased copies, and the mirror gets an erasure that reaches no other record.
+A *mirror* is a topic into which a bridge copies another topic. An erasure selects records by key and time, and
+*reaches* the offsets at which that selection applies. A mirror may also have other sites' records and corrected
+records, with the same keys and times. Only a copy's label, a header that names its original, tells them apart, and the
+mirror's own archives, tables and views judge without labels. So the bridge finds the offsets of the erased copies, and
+the mirror gets an erasure that reaches no other record.
+
+For example, the key `oven` is erased in the source. The mirror ends at offset 10, and has that key at offsets 2, 5 and
+8. The record at 5 is another site's. `Reach.bounds` is then [0, 5, 8, 10]: the mirror's erasure applies to offsets 0 to
+4 and 8 to 9.
 """
 
 from __future__ import annotations

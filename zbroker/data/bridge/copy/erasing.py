@@ -1,8 +1,13 @@
-"""Applies a source's erasures to its mirror: reads the mirror, and has its cluster erase the copies.
+"""Applies a source's erasures to its mirror: reads the mirror, and has the mirror's cluster erase the copies.
 
-Records that have expired in the mirror, or were purged, have no label to read, and its own copies may still have them.
-An erasure reaches them if the `OwnPrefix` shows that all were copies from before it. Otherwise it reaches none of them,
-and counts as not followed until the user has made an erasure with a certain name in the mirror.
+A *mirror* is a topic into which a bridge copies another topic. Other writers may use it too, with the same keys, so the
+source's erasure cannot simply be repeated there. Each copy has a *label*, a header that names its original. The bridge
+reads the labels, and commits an erasure that is limited to the offsets of the erased copies.
+
+Records that have expired in the mirror, or were purged, have no label left to read, but the mirror's archives, tables
+and views may still have them. An erasure reaches these records if the `OwnPrefix` shows that all of them were copies of
+records from before the erasure. Otherwise it reaches none of them, and `cluster status` reports it as not followed. The
+user ends that finding by making an erasure in the mirror, under the name `expired-…` that the finding gives.
 """
 
 from __future__ import annotations
@@ -48,13 +53,14 @@ def erase_copies(
     new: Container[int],
     prefix_of: Callable[[int], OwnPrefix],
 ) -> None:
-    """Applies the erasures that some partitions have not noted. Raises `NotFollowed` if erased records may stay.
+    """Applies the erasures that are new to some partitions. Raises `NotFollowed` if erased records may stay.
 
     It looks at all partitions, also those of the group's other bridges, so that the mirror's views see one erasure.
     Applying an erasure again removes nothing more.
 
     Args:
         clients: of the source's cluster, and of the sink's.
+        noted: by partition, the id of the last erasure that the group knows as applied.
         new: the partitions that have not been copied before.
     """
     unapplied = {applied_id: _unapplied(source, applied_id) for applied_id in noted.values()}
@@ -266,7 +272,7 @@ class _Mirror:
         has_other_partitions = any(end.offset for end in self._ends[len(self._numbers) :])
         is_shared = has_other_partitions or any(reach.is_shared for reach in reaches.values())
         own = erasure_of_copies(erasure, bounds, [end.leader_epoch for end in self._ends], is_shared=is_shared)
-        # Known: copies have arrived since, or another site has chosen the same --once.
+        # If the mirror knows the id or the name, copies have arrived since, or another site has chosen the same --once.
         if is_known or (erasure.name is not None and count and not reaches_expired and not self._shares_salts()):
             own = self._rename(own, reaches)
         if self._client.feature_level() < level_of(own):  # a node of 0.28 would take it, and erase nothing
@@ -296,7 +302,10 @@ class _Mirror:
         return 0 if self._reaches_expired(erasure, number) else self._expired_below(erasure, number)
 
     def _find_newest_below(self, number: int, offset: int) -> Label | None:
-        """Returns a label that no record below an offset comes after, if there are any, and all were own copies."""
+        """Returns an upper bound for the labels of the mirror's records below an offset.
+
+        Returns None if there are no such records, or if they are not all known to be copies of this source.
+        """
         if not offset or (prefix := self._prefix_of(number)).end < offset:
             return None
         for record in self._records(number, ALWAYS, offset):
@@ -321,7 +330,8 @@ class _Mirror:
         has_lost = purged_below or (end.log_start_offset and is_recent)
         if not (has_lost and any(erased_ends(erasure, self._source, number).values())):
             return False
-        if known := self._known_as(erasure):  # its first application has decided, and shows it by its first run
+        # If the erasure was applied before, it reached the expired records only if its first range begins at 0.
+        if known := self._known_as(erasure):
             runs = (Rule(one, number).bounds for one in known if one.id == erasure.id)
             return not any(not run or (run[0] == 0 and run[1] >= purged_below) for run in runs)
         return not self._reaches_expired(erasure, number)

@@ -1,6 +1,8 @@
-"""The headers by which a copy names its original, and the originals of that. Pure.
+"""Reads and builds the headers by which a copied record names its original, and the originals of that. Pure.
 
-A label is `TOPIC_ID/PARTITION/OFFSET`, with the id of the topic in which the record was first written.
+A *label* is `TOPIC_ID/PARTITION/OFFSET`, with the id of the topic in which the record was first written. So a label
+stays valid when its topic is restored under a new id. By the labels, a bridge finds where to go on after a restart,
+which copies an erasure concerns, and which records have been copied in a circle.
 """
 
 from __future__ import annotations

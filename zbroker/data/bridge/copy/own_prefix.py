@@ -1,7 +1,17 @@
-"""Proves that a mirror's oldest records are copies of one source, for when they have expired. Pure, given a `History`.
+"""Tracks how many of a mirror's oldest records are copies of one source. Pure, given a `History`.
 
-The proof grows by the offsets that the bridge's writes get, and by the labels of records that the bridge has not seen
-arrive, as after a kill. It never grows past another writer's record, or past one that has gone unseen.
+A *mirror* is a topic into which a bridge copies another topic. Each copy has a *label*, a header that names its
+original. When the source erases a key, the labels show which of the mirror's records are to go. Expired records have no
+label left to read, although the mirror's archives and tables may still have them. These may be erased only if none can
+be another writer's. So the bridge works that out while the records exist, and its group stores the result as the text
+`proof`.
+
+The prefix grows by the offsets that the bridge's writes get, and by reading the labels of records that the bridge has
+not seen arrive, as after a kill. It never grows past another writer's record, or past a record that was removed before
+its label was read. `0 <= end <= checked_end` always holds.
+
+For example, offsets 0 to 99 of the mirror M are copies of offsets 500 to 599 of the source S, and offset 100 is another
+site's. Then `end` stays at 100, and the proof is "M/100 S/599", with the topics' ids for M and S.
 """
 
 from __future__ import annotations
@@ -16,6 +26,8 @@ from zbroker.client.records import Record
 from zbroker.data.bridge.copy.labels import Label, original_label, source_label
 from zbroker.protocol.messages import Topic
 
+PROGRESS_OFFSETS = 1000
+"""A long read reports progress, and can be stopped, after so many offsets. Doing so for each would slow it down."""
 _PROOF = re.compile(r"(\w+)/([0-9]+) (\w+)/([0-9]+)")
 
 
@@ -34,7 +46,7 @@ class OwnPrefix:
         end: the offset after them.
         last: the label of the last of them; None without any.
         checked_end: `end`, plus the following offsets that are known to hold no other writer's record.
-        is_final: the next record cannot be shown to be such a copy.
+        is_final: whether the prefix cannot grow, since the next record cannot be shown to be such a copy.
     """
 
     def __init__(self, source: Topic, sink: Topic, partition: int, stored: Iterable[str]) -> None:
@@ -87,7 +99,7 @@ class OwnPrefix:
         # The mirror's tables and archives may keep a record that compaction or a purge has removed.
         hides_records = sink.compacts or any(one.is_purge for one in topic.erasures)
         for offset in range(self.checked_end, end):
-            if not offset % 1000:
+            if not offset % PROGRESS_OFFSETS:
                 on_progress()
             found = sink.record_at(offset)
             if not isinstance(found, Record):

@@ -1,4 +1,10 @@
-"""Where a copy goes on in one partition. The copies in the sink are its positions, since each names its original."""
+"""Finds the offset of a source partition at which a bridge from topic to topic goes on.
+
+The group's offset is not enough: it trails the writes after a kill, and is ahead of a sink that has lost records. But
+each copied record has a *label*, a header that names its original. So the sink is read backwards, and the newest copy
+says where to go on. If it is the copy of offset 41, and the source still has that same record, the bridge goes on at
+42. The group's offset counts where the copies cannot tell: the sink has none, or its newest ones may have been erased.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +25,7 @@ class CopyPosition:
     """Finds the first offset of a source partition that its sink lacks.
 
     Args:
-        committed: the group's offset. It only counts if the sink has no copy.
+        committed: the group's offset. It only counts where the sink's copies cannot tell.
         sink_end: the sink's records from this offset on are not looked at.
     """
 

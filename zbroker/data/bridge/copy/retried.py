@@ -1,7 +1,12 @@
-"""Keeps a retry from repeating what the copy itself delivers.
+"""Keeps `zbroker bridge --retry` from repeating records that the bridge from topic to topic has delivered.
 
-A copy that starts goes on behind its last label in the sink. So it reads the records again that it has set aside since,
-and delivers those that fit by now.
+Such a bridge sets aside the records that its sink refuses, and a retry delivers them later. But a bridge that restarts
+goes on behind its last copy in the sink. So it reads the records again that it has set aside since that copy, and
+delivers those that fit by now. The retry therefore looks in the sink first. Each copy there has a *label*, a header
+with the offset of its original.
+
+For example, offset 7 was copied, and 8 was set aside. The sink's schema is loosened, and the restarted bridge copies 8
+and 9. A retry then finds the label of 8, and skips that record.
 """
 
 from __future__ import annotations

@@ -1,11 +1,15 @@
-"""The sink `topic:`: copies topics, as a rule to another cluster.
+"""Implements the sink `topic:`, which copies topics, as a rule to another cluster. The copy is called a mirror.
 
-Each copy names its original in a header. So the sink's last record says where to go on, however the last bridge ended.
-That holds as long as no copy gets in behind a gap. So the producer fails rather than go on in a log that has lost
-records, and the bridge then looks at the sink again.
+Each copied record has a *label*, a header that names its original. So the sink's last copy says where to go on, however
+the last bridge ended. That holds as long as no copy gets in behind a gap. So the producer fails rather than go on in a
+log that has lost records, and the bridge then looks at the sink again (`PositionsMoved`).
 
 For the same reason, a record that does not fit the sink's schema is in `--errors-to` before any later record is sent.
 The bridge checks the records itself. If the leader refuses one all the same, the producer fails, too.
+
+The sink also applies its source's erasures to the mirror. For that, an `OwnPrefix` tracks how many of each partition's
+oldest records are this source's copies. Between calls, `_deliveries` has one entry for each of the `in_flight` records,
+in order.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Deletes the keys of a compacted mirror whose tombstones were removed before the bridge read them.
 
-The bridge's group holds its tombstones. So this is for a mirror that was restored, or whose group was deleted.
+A *mirror* is a topic into which a bridge copies another topic. Without the tombstone, it would keep a deleted key for
+ever. Compaction normally keeps a tombstone until the bridge's group has read it. So this is needed only for a mirror
+that was restored from a backup, or whose group was deleted.
 """
 
 from __future__ import annotations

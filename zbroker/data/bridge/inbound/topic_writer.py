@@ -1,4 +1,11 @@
-"""The way into topics: a producer that never gives up a record, and the checks before its first one."""
+"""Stores the messages of a source, such as a socket or an MQTT broker, in a topic.
+
+The producer retries through any outage. While its buffer is full, the source has to wait. A message that the topic
+refuses, because it is too large or does not fit the schema, is set aside in another topic, so that it does not stop the
+source. Each message that the producer has accepted stays in `_pending` until its outcome is counted.
+
+The module also has the checks before the first record, and opens the producers for the other parts of a bridge.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +44,9 @@ from zbroker.shared.security.keys import find_key
 NAME_MAX = 60
 """Characters of a bridge's name, or of its source, in its client id."""
 SWEEP_MIN = 50_000
+"""From so many pending records on, all are checked for an outcome. Fewer would save memory, but cost more passes."""
 WATCH_S = 1.0
+"""How often the writer looks whether its oldest record is stuck."""
 OFFER_S = 0.005
 """How long `offer` waits for room. A message that arrives meanwhile gets its timestamp so much later."""
 
@@ -150,7 +159,7 @@ class TopicWriter:
         self._needs_keys = topic.settings["cleanup"] != "delete"
         self._failure: ZBrokerError | None = None
         self._pending: deque[_Pending] = deque()
-        """Asking them costs far less than a callback for each."""
+        """The records whose outcome is not counted yet. Asking their deliveries costs far less than callbacks."""
         self._sweep_at = SWEEP_MIN
         self._oldest: Delivery | None = None
         self._watch_at = 0.0

@@ -1,7 +1,8 @@
 """Recognises records that an MQTT sink has published, and that sources have brought back to the sink's topic.
 
-A sink gives each message a mark of its own, after the marks that the record has. A mark is a user property of a
-message, and a header of a record.
+If one bridge publishes a topic to a broker, and another stores the same messages in that topic, each message would go
+round for ever. So a sink gives each message a random *mark* of its own, after the marks that the record has, and does
+not publish a record that has its mark already. A mark is a user property of a message, and a header of a record.
 """
 
 from __future__ import annotations

@@ -1,6 +1,12 @@
-"""The source `mqtt://`: a session at the broker, and a connection that stands in for it until a node answers.
+"""Implements the source `mqtt://`, which stores the messages of another MQTT broker in a topic.
 
-The session's name comes from the cluster, so a bridge that starts before the cluster cannot use its session yet.
+The bridge has a lasting session at the broker, which keeps messages of QoS 1 while the bridge is away. A message is
+acknowledged only once its record is stored or set aside, so a crash may repeat messages, but loses none of these.
+
+The session's name comes from the cluster's id, so a bridge that starts before the cluster cannot use its session yet.
+Until a node answers, a `StandIn` connection without a session listens instead, since the broker keeps no messages of
+QoS 0. Its messages of QoS 1 should be in the session too. They are held as `Spares`, and stored only if the session
+turns out to lack them.
 """
 
 from __future__ import annotations
@@ -20,7 +26,7 @@ from zbroker.base.text import format_count
 from zbroker.client.admin.admin import Admin
 from zbroker.client.admin.partition_history import find_topic
 from zbroker.client.producer.delivery import Delivery
-from zbroker.data.bridge.early_buffer import ENDED_EARLY, EarlyBuffer, Origin
+from zbroker.data.bridge.early_buffer import ENDED_EARLY, EarlyBuffer, KeptBy
 from zbroker.data.bridge.endpoint import TICK_S, Away, BridgeError, BridgeRun
 from zbroker.data.bridge.inbound.source import Source
 from zbroker.data.bridge.inbound.topic_writer import TopicWriter
@@ -37,6 +43,7 @@ STAND_IN_AFTER_S = 1.0
 BACKLOG_PAUSE_S = 1.0
 """A broker that pauses for so long, and then answers a request with no message before it, has sent its backlog."""
 SAVE_AFTER_S = 1.0
+"""If a message is still unacknowledged after so long, the broker is made to save it; see `_have_broker_save`."""
 BRIEF_S = 5.0
 BRIEF_CONNECTIONS = 3
 """So many connections in a row that each end within `BRIEF_S` point to a second bridge. A broker may not say why."""
@@ -54,7 +61,7 @@ def _is_unstored(delivery: Delivery) -> bool:
     return error is not None and not is_refusal(error)
 
 
-def _origin_of(message: MQTTMessage) -> Origin:
+def _kept_by(message: MQTTMessage) -> KeptBy:
     if message.retain:
         return "retained"
     return "session" if message.qos else "unkept"
@@ -132,10 +139,10 @@ class StandIn:
         self.has_subscribed = True
 
     def _on_message(self, client: Client, _data: Any, message: MQTTMessage) -> None:
-        origin = _origin_of(message)
+        kept_by = _kept_by(message)
         if not self.buffer.is_full:
-            self.buffer.add(message.topic.encode(), bytes(message.payload), marks_as_headers(message), origin)
-        elif origin != "unkept":
+            self.buffer.add(message.topic.encode(), bytes(message.payload), marks_as_headers(message), kept_by)
+        elif kept_by != "unkept":
             self._overflow += 1
         else:
             self._job.drop("the bridge's buffer is full, and no node has answered yet")
@@ -148,8 +155,8 @@ class StandIn:
                 self._connection.unsubscribe(self._filter)
         spares = Spares()
         if had_session:
-            spares = Spares(one for one in self.buffer.messages if one.origin == "session")
-            self.buffer.messages = deque(one for one in self.buffer.messages if one.origin == "unkept")
+            spares = Spares(one for one in self.buffer.messages if one.kept_by == "session")
+            self.buffer.messages = deque(one for one in self.buffer.messages if one.kept_by == "unkept")
             self._overflow = 0
         self.close()
         return spares
@@ -199,7 +206,8 @@ class MqttSource(Source):
         topic = self._job.settings.sink.address
         cluster = admin.cluster()
         self._topic_has_records = has_records(admin, topic)
-        # A cluster that had other topics before a restore keeps its own origin, and only the topic knows its first.
+        # The session's name must survive a restore, so it uses the `origin`: the cluster's id before any restore. A
+        # cluster that already had other topics keeps its own origin, and only the topic's ancestors name the first.
         origins = [ancestor.origin for ancestor in find_topic(admin, topic).ancestors]
         origin = next(filter(None, origins), cluster.origin)
         name = session_name(origin, topic, self._filter)
@@ -399,7 +407,7 @@ class MqttSource(Source):
             self._connection.close()
         self._stand_in.close()
         early = self._stand_in.buffer
-        may_be_kept = self._had_session is None and any(message.origin != "unkept" for message in early.messages)
+        may_be_kept = self._had_session is None and any(message.kept_by != "unkept" for message in early.messages)
         early.give_up()
         if may_be_kept:
             self._job.warn("if the bridge has run before, its session at the broker still has those of QoS 1")

@@ -1,4 +1,13 @@
-"""The early messages that a session should have as well. They replace those that the broker's queue had no room for."""
+"""Keeps spare copies of MQTT messages, to replace those that the broker drops from the bridge's session.
+
+A bridge that starts before its cluster listens without its session, and buffers what arrives. The broker queues the
+same messages of QoS 1 for the session, but that queue is limited. Once the bridge has its session, each message from
+there cancels one spare with the same topic and payload. The remaining spares are stored, unless the sink topic shows
+that another bridge has stored them meanwhile.
+
+For example, the buffer has the readings a, b and c, and the broker's queue had room for two. The session delivers a and
+b, and the bridge stores c from its spare.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Finds the keys that a compacted partition no longer has, for a sink that has missed their tombstones."""
+"""Finds the keys that a compacted partition no longer has, for a sink that has missed their tombstones.
+
+If compaction removes a tombstone before the bridge has read it, a table or a mirror would keep the deleted key for
+ever. The partition is then read again, and each of the sink's keys that does not occur in it has been deleted.
+"""
 
 from __future__ import annotations
 

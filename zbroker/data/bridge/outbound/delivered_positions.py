@@ -1,7 +1,9 @@
-"""The positions of a sink that keeps none itself, such as a socket. They last as long as the bridge runs.
+"""Remembers what a sink without positions of its own, such as a socket, has got during this run of the bridge.
 
-Such a sink may pass on commands. So after a restore or an old disk image it gets only the records that are known to
-be new, and a warning says that others may be missing.
+The source may be replaced under a running bridge: it is restored from a backup, created again, or its node comes back
+from an old disk image. The consumer's offsets then stand for other records, and this module decides where to go on.
+Such a sink may pass on commands to a machine, so repeating is worse than skipping. After a restore or an old disk image
+it gets only the records that are known to be new, and a warning says that others may be missing.
 """
 
 from __future__ import annotations

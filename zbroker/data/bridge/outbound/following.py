@@ -1,7 +1,15 @@
-"""Has a sink that is a copy follow its topics' erasures, and tells the group how far it has got.
+"""Has a table or a mirror follow its topics' erasures, and tells the bridge's group how far it has got.
 
-The order keeps an erased record from arriving behind its erasure. The reader settles what is in flight, and drops what
-it has read ahead. The sink then applies the erasure, and only then does the reader go on.
+Records that are erased in a topic must leave its copies too. The group stores a `Followed` with each offset: the last
+applied erasure, and any *obstacle*, which is the reason why the sink could not apply the next. `cluster status` reports
+the copies that are behind. After an obstacle, the bridge tries again from time to time.
+
+The order of steps keeps an erased record from arriving after its erasure. The reader waits for the records in flight,
+drops what it has read ahead, and pauses the partition. The sink then says where to go on, which is called *placing* the
+partition, and applies the erasure. Only then does the reader go on.
+
+An erasure may come with tombstones and a request for compaction. It counts as followed only once the sink has also got
+the records before that request; see `Following.advance`.
 """
 
 from __future__ import annotations
@@ -45,7 +53,10 @@ class UpgradeWatch:
         self._look_at = -inf
 
     def note(self, topic: messages.Topic) -> None:
-        """Takes an erasure that reaches copies as proof, since the next look may come too late to report on it."""
+        """Concludes that the upgrade is finished if a topic's last erasure reaches copies.
+
+        The next request for the feature level may be a minute away, which is too late to report on that erasure.
+        """
         self._is_finished |= bool(topic.erasures) and topic.erasures[-1].reaches_copies
 
     def is_finished(self) -> bool:

@@ -1,4 +1,8 @@
-"""Decides how long a bridge gathers records for a sink whose every write wears a disk. Times are monotonic seconds."""
+"""Decides how long a bridge gathers records before it writes them. Times are monotonic seconds.
+
+Each commit of SQLite writes many pages, however few rows it has, and that wears out an SD card. So a steady stream of
+records is written only once in each interval.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +12,9 @@ from math import inf
 from zbroker.client.records import Record
 
 FREE_WRITES = 10
-"""So many writes that a quiet time has saved up need not wait. Records that come now and then are never late."""
+"""After a quiet time, about so many writes need not wait, as in a token bucket. So rare records are not late."""
 RECORDS_MAX, BYTES_MAX = 5000, 4 << 20
-"""So much is written at once, so that gathering limits neither the rate nor takes much memory."""
+"""With so much, the write does not wait any longer. So gathering neither limits the rate nor takes much memory."""
 
 
 class Gathering:

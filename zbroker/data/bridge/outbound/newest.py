@@ -1,7 +1,8 @@
-"""Which record of a key is the newest, for sinks that keep one value for each key.
+"""Decides which record of a key is the newest, for sinks that keep one value for each key.
 
 Partitions are read in any order, and a key moves when partitions are added. Within a partition, the record that is read
-last is the newest. Between partitions, believable timestamps decide, and `newest_partition` decides the rest.
+last is the newest. Between partitions, the timestamps decide if they are believable, which those of an unset clock
+are not. If they are equal or not believable, `newest_partition` decides.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from zbroker.formats.times import now_ms
 from zbroker.protocol.timestamps import believable_times
 
 TOMBSTONES_MAX = 100_000
+"""Limits the memory for tombstones. An older value from another partition can revive a key that is forgotten."""
 CONFLICT_WARNING_S = 3600.0
 
 

@@ -1,4 +1,9 @@
-"""The wait of a bridge with an end for the silent members of its group."""
+"""Keeps a bridge with `--until-end` or `--until` from ending while its group still has unread partitions.
+
+A member that was killed keeps its partitions until its session times out. A new bridge would get only the others, reach
+their end, and report success with records undelivered. So it waits until it is clear whether that member is alive. If
+the member leaves the group, the bridge reads those partitions too.
+"""
 
 from __future__ import annotations
 

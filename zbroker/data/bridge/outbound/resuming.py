@@ -1,4 +1,11 @@
-"""Where a bridge goes on from the positions that its sink keeps, and what it says if the source has lost records."""
+"""Decides where a bridge goes on from the positions that its sink keeps, and warns if the source has lost records.
+
+A table, a mirror or an archive stores a `Position`: an offset, with a digest of the record before it. After a restore,
+or when a node comes back from an old disk image, the source may have other records at the same offsets. Going on at the
+stored offset would then skip them silently. So the position is checked against the source. If the two differ and the
+first new record can be found, the bridge goes on there with a warning. Otherwise it stops, unless `--on-diverged`
+chooses.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,20 @@
-"""The way out of topics: feeds a `Sink`, keeps the pace, and commits only what the sink is done with.
+"""Reads a bridge's source topics, feeds a `Sink`, and commits only what the sink is done with.
 
 Records that were polled and are not done with are the *backlog*. There is no poll while there is one, except that a
-group's member whose backlog lasts pauses its partitions and polls on, so that the group can rebalance. With
-`--speed`, records wait in a `Replay` until they are due. It pauses partitions itself, so polls go on. Polls also go on
-during a `Gathering`, in which the backlog grows before the sink gets it.
+group's member whose backlog lasts pauses its partitions and polls on, so that the group can rebalance. With `--speed`,
+records wait in a `Replay` until they are due. It pauses partitions itself, so polls go on. Polls also go on during a
+`Gathering`, in which the backlog grows before the sink gets it.
+
+To *place* a partition is to decide at which offset it goes on. A table or a mirror knows that better than the group,
+since it stores its positions with its records. A partition is placed when it is assigned to such a sink, and again
+after an erasure, or whenever the source or the sink may have lost records. Until then it is *unplaced*.
+
+These always hold:
+
+- The sink's `in_flight` records are the first of the backlog.
+- A committed offset is never beyond a record that waits in the backlog or in the `Replay`.
+- An unplaced partition is paused, and its position is not committed. Only a closing bridge commits its earlier offset
+  again, to tell the group why an erasure was not followed.
 """
 
 from __future__ import annotations

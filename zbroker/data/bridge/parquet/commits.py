@@ -1,6 +1,9 @@
 """Tells the group of a `parquet:` sink how far the files have got, and which records wait for the next file.
 
-The offsets only serve the lag and the findings. So commits run in the background, and no file ever waits for a commit.
+An archive may write only one file a day. The records that wait on purpose are named in the commit, so that they do not
+count as a bridge that lags. That statement expires, and is renewed while they wait. The archive's own files say where
+to go on, and the offsets only serve the lag and the findings. So commits run in the background, and no file ever waits
+for a commit.
 """
 
 from __future__ import annotations

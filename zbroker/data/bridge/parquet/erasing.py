@@ -1,7 +1,9 @@
-"""Removes the erased rows from one partition's files, a file at a time.
+"""Removes the erased rows from the Parquet files of one archived partition, a file at a time.
 
-A file keeps its name and its positions, even without any row, so nobody takes its offsets for missing. It is replaced
-in one step by a draft that has been read back. Until then, readers hide its erased rows.
+A file keeps its name and its positions, even without any row, so nobody takes its offsets for missing. Its new content
+is written as a *draft*, read back, and then replaces the file in one step. Until then, readers hide its erased rows. A
+*mark* in a file's footer names an erasure that the file has been cleaned of, and a *hit* describes rows that have to
+go.
 """
 
 from __future__ import annotations

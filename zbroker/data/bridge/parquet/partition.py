@@ -1,4 +1,14 @@
-"""Writes the files of one partition. Each file begins where the archive ends, as read from the store just before."""
+"""Writes one partition's records to the Parquet files of an archive, and removes erased rows from those files.
+
+Each file begins where the archive ends. That end is read from the store just before, and checked against the topic,
+since another bridge may have added a file, and the topic may have been restored or created again. A file is added by a
+conditional write, so only one of two bridges succeeds. Offsets that left the topic before they were archived are
+reported as lost.
+
+A *generation* is a series of files whose offsets belong to one history of the partition. A new one begins when offsets
+are used again, as after a restore. In a view's archive, a row is *void* if an erasure of the view's input has deleted
+it from the view.
+"""
 
 from __future__ import annotations
 
@@ -57,6 +67,7 @@ from zbroker.protocol.unreadable import VOID, describe_unreadable
 from zbroker.shared.schemas.foreign_values import ADVICE
 
 CLOCK_TOLERANCE_S = 60.0
+"""If a record seems to be further in the future than this, its age is unknown, and its file is due at once."""
 COLUMN_WARNING_S = 3600.0
 UNREADABLE_RETRY_S = 600.0
 """After so long, an erasure is tried again in the files that the store has not handed out."""
@@ -102,7 +113,7 @@ class NextFile:
 
 
 class PartitionArchiver:
-    """Methods raise `OSError` if the store fails.
+    """Archives one partition. Methods raise `OSError` if the store fails.
 
     Args:
         start: `--from`, for a partition that has no file and no committed offset.

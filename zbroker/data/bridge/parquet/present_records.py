@@ -1,6 +1,6 @@
-"""The records that a topic has already, so that a replay from an archive can skip them.
+"""Lists the records that a topic has already, so that a repeated replay from an archive can skip them.
 
-They are read from the topic itself and compared by content. A note of earlier runs would outlive records that have
+They are read from the topic itself and compared by content. A log of earlier runs would outlive records that have
 expired, and would know nothing of the runs of earlier versions.
 """
 

@@ -1,4 +1,9 @@
-"""When the sink `parquet:` writes a file, and when it warns that retention is coming close."""
+"""Decides when the sink `parquet:` writes a file, and warns when unarchived records come close to their deletion.
+
+Large files are better for queries, but a record has to be archived before retention deletes it. So a file is due after
+`--every` or with `FILE_BYTES`, and at the latest when a quarter of the topic's retention, in time or in bytes, is used
+up. That leaves time to repair a store that has failed. The warning comes at half of the retention.
+"""
 
 from __future__ import annotations
 

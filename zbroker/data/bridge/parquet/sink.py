@@ -55,6 +55,7 @@ POLL_S = 0.2
 ERASING_S = 2.0
 """For so long at a time, erased rows are removed from old files. New files must not wait for years of them."""
 RETRY_FACTOR = 4
+"""After a failed attempt, a topic pauses for so many times the attempt's duration, up to `RETRY_MAX_S`."""
 RETRY_MAX_S = 30.0
 _REMOVED = "the group has removed this bridge, which it had not heard from in time; it joins again"
 _LOG_CHANGES = (Diverged, OffsetOutOfRange, TopicChanged)
@@ -142,10 +143,10 @@ class ParquetSink:
         job.unfinished = "the bridge was stopped before the end; the other records stay in their topic"
         self._owned = {tp: self._archiver(tp) for tp in sorted(self._first_partitions)}
         ends: dict[TopicPartition, int] = {}
-        with contextlib.suppress(ZBrokerError):  # a partition without an end is asked again in its turn
+        with contextlib.suppress(ZBrokerError):  # a partition without an end is asked again when it comes up
             for topic in sorted({tp.topic for tp in self._owned}):
                 ends |= self._find_ends(topic)
-        self._archive_in_turns(ends)
+        self._archive_round_robin(ends)
         job.unfinished = ""
         job.persist(self._reset_group, "cluster")
         job.persist(self._store_followed, "cluster")
@@ -158,7 +159,7 @@ class ParquetSink:
         offsets = self._admin.offsets(topic, "latest" if until is None else ("time", until), partitions)
         return {TopicPartition(topic, partition): end for partition, end in offsets.items()}
 
-    def _archive_in_turns(self, ends: dict[TopicPartition, int]) -> None:
+    def _archive_round_robin(self, ends: dict[TopicPartition, int]) -> None:
         """Archives each partition up to its end. A partition that has to wait does not hold up the others."""
         job = self._job
         waiting = deque(self._owned)

@@ -85,7 +85,7 @@ class ErrorTopic:
         return -inf if self._upload.refusal else moved_at
 
     def send(self, original: Record | Message, reason: str, problem: str) -> Delivery | None:
-        """Sends a record with the reason and its origin in headers. Returns None if the buffer is full."""
+        """Sends a record with the reason and its source in headers. Returns None if the buffer is full."""
         # The header keeps the time also in a topic with `timestamp: append`.
         facts: dict[str, object] = {"timestamp": original.timestamp}
         if isinstance(original, Record):

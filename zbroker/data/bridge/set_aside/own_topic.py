@@ -1,7 +1,8 @@
-"""The topic for errors of a running SQL bridge without `--errors-to`. It is created at the first misfit.
+"""Provides the topic for errors of a running SQL bridge that has no `--errors-to`.
 
-Without this topic, one device's record would keep all other devices' records out of the table. A bridge that has an
-end stops at a misfit instead, because its caller is there to see the error.
+The topic is created at the first *misfit*, which is a record that makes no row of the table. Without this topic, one
+device's record would keep all other devices' records out of the table. A bridge with `--until-end` or `--until` stops
+at a misfit instead, because its caller is there to see the error.
 """
 
 from __future__ import annotations

@@ -1,6 +1,10 @@
-"""Keeps the messages that a bridge's sink topic refuses: in `--errors-to`, or else in that topic's refused topic.
+"""Stores the messages that a bridge's sink topic refuses, because they are too large or do not fit its schema.
 
-A message is dropped only if neither can take it, since it must not stop the source.
+They go to the topic of `--errors-to`. If there is none, or if it fails, they go to the sink's *refused topic*, which is
+created at the first such message. `zbroker bridge --retry` can deliver them later. A message is dropped only if neither
+topic can take it, since one bad message must not stop the source.
+
+Each message is in `_unsent` or in `_sent` until it is stored or dropped, and `_bytes` is the size of all these.
 """
 
 from __future__ import annotations
@@ -43,7 +47,7 @@ Provide = Callable[[str, threading.Event], futures.Future[Topic]]
 
 
 def is_refusal(error: BaseException | None) -> bool:
-    """Returns whether a topic has refused a message for what the message is."""
+    """Returns whether a topic has refused a message because of its size or content."""
     return isinstance(error, MessageTooLarge | InvalidRecord)
 
 
@@ -231,6 +235,6 @@ class RefusedMessages:
     def _drop(self, one: _Refused, obstacle: str) -> None:
         problem = f"{one.reason}. It is not set aside: {obstacle}"
         self._bytes -= one.size
-        if isinstance(one.original, Record) and self._option:  # a copy can stop without a loss, and is asked for none
+        if isinstance(one.original, Record) and self._option:  # its source topic keeps it, so stopping loses nothing
             raise BridgeError(problem)
         self._job.drop(problem)

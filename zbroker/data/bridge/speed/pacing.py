@@ -1,4 +1,9 @@
-"""`--speed`: the clock that says when each record of a replay is due. Pure; times are monotonic seconds."""
+"""Provides the clock of `--speed`, which says when each record of a replay is due. Pure.
+
+Times are monotonic seconds. At speed 2, a record whose timestamp is 10 s after the first record's is due 5 s after the
+clock has started. Bridges that replay the same period share a clock, so that their feeds stay in step. A *reader* is
+the program that takes a bridge's messages.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +24,15 @@ class Pace:
         self._seconds_per_ms = 0.001 / speed
         self._bridges = bridges
         self._firsts: dict[Hashable, float] = {}
-        self._origin: tuple[float, float] | None = None
+        self._start: tuple[float, float] | None = None
+        """The first timestamp, and the time at which it was due. That time moves on by each pause of the clock."""
         self._deserted: set[Hashable] = set()
         self._stands_since = inf
         self._lock = threading.Lock()
 
     @property
     def is_running(self) -> bool:
-        return self._origin is not None
+        return self._start is not None
 
     @property
     def is_shared(self) -> bool:
@@ -40,7 +46,7 @@ class Pace:
     def on_reader(self, bridge: Hashable, now: float, *, is_missing: bool) -> None:
         """Notes whether a bridge has records and nobody to send them to."""
         with self._lock:
-            if self._origin is None:
+            if self._start is None:
                 if is_missing:
                     self._firsts.pop(bridge, None)
             elif is_missing:
@@ -49,8 +55,8 @@ class Pace:
             elif bridge in self._deserted:
                 self._deserted.remove(bridge)
                 if not self._deserted:
-                    first, began = self._origin
-                    self._origin = first, began + now - self._stands_since
+                    first, began = self._start
+                    self._start = first, began + now - self._stands_since
                     self._stands_since = inf
 
     def on_ready(self, bridge: Hashable, first: int | None, now: float) -> None:
@@ -58,21 +64,21 @@ class Pace:
         with self._lock:
             self._firsts[bridge] = inf if first is None else first
             earliest = min(self._firsts.values())
-            if self._origin is None and len(self._firsts) >= self._bridges and earliest < inf:
-                self._origin = earliest, now
+            if self._start is None and len(self._firsts) >= self._bridges and earliest < inf:
+                self._start = earliest, now
 
     def time_of(self, timestamp: int) -> float:
         """Returns when a record is due."""
-        assert self._origin is not None
-        first, began = self._origin
+        assert self._start is not None
+        first, began = self._start
         return began + (timestamp - first) * self._seconds_per_ms
 
     def due_until(self, now: float) -> float:
         """Returns the latest timestamp that is due."""
         with self._lock:
-            if self._origin is None:
+            if self._start is None:
                 return -inf
-            first, began = self._origin
+            first, began = self._start
             return first + (min(now, self._stands_since) - began) / self._seconds_per_ms
 
 

@@ -1,4 +1,9 @@
-"""Remembers for which key each column of a table was added, so that a restart gives no key a new share of columns."""
+"""Remembers for which record key each column of an SQL table was added.
+
+The bridge adds a column for each new field. One key may add only a share of the table's columns (see `shares`), since a
+faulty device that sends ever new field names would use them all up. The list is a small table in the same database, so
+that a restart gives no key a new share.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,17 @@
-"""Applies the rule for records without a row id to the keys of a table; see `formats.row_versions`.
+"""Lets the rows that an app writes with `.to_table()` replace the updates that it wrote earlier without row ids.
 
-A record that is yet to be written gets its id on the way. A row that was written before gets its id in the list of
-`removals`, through which a later record finds that row in any table.
+A record from `.to_table()` has a *row id* in a header, and replaces the earlier version of that row in the SQL table.
+Here it is called a table record. The same topic may have earlier records of the same key without an id, and each of
+these *updates* has become a row of its own. They would stay beside the new row for ever, and sums would count them too.
+So they get the id that their key, or their key and window, implies; `formats.row_versions` has the rule.
+
+A record that is yet to be written gets its id on the way (`identified`). A row that was written before gets its id in
+the list of `removals` (`adopt`), through which a later record finds that row in any SQL table. Rows without an entry
+there are *unlisted*.
+
+For example, the table has three rows for the key `oven`, with the totals 1, 2 and 3. A table record with the total 4
+arrives. The bridge deletes the first two rows and lists the third, which the new record then replaces. With `--upsert`,
+it deletes none.
 """
 
 from __future__ import annotations

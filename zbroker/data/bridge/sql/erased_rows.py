@@ -1,6 +1,11 @@
-"""Deletes the rows of erased records, in one transaction with the positions, which then name the erasure.
+"""Deletes the rows of erased records from a bridge's SQL table.
 
-Only rows that the bridge can show it has written from the topic are deleted. If others may be meant, the bridge stops.
+An erasure selects records by key and time, below an offset. The rows are found by their columns `_key`, `_timestamp`,
+`_partition` and `_offset`. They are deleted in one transaction with an update of the table's positions, which then name
+the erasure. So a database that is restored from a backup gets the erasure again.
+
+Only rows that the bridge can show it has written from the topic are deleted. If a matching row may be another topic's
+or the owner's, or if a column's type has changed the keys or times, the bridge stops and says what to do.
 """
 
 from __future__ import annotations
@@ -32,11 +37,12 @@ from zbroker.protocol.messages import Erasure, Topic
 LAST_TIME = 253_402_300_798_000
 """The last timestamp that a database's time can hold, with room for `ROUNDING_MS`."""
 ROUNDING_MS = 1000
+"""How far a column without fractions of a second may have moved a timestamp."""
 
 Condition = sa.ColumnElement[bool]
 
 
-class _Rows:
+class _RecordColumns:
     """The columns by which a table, or the list of its rows' versions, shows each row's record.
 
     Attributes:
@@ -164,13 +170,13 @@ class ErasedRows:
 
     def _find(
         self, connection: sa.Connection, topic: Topic, tp: TopicPartition, erasures: Sequence[Erasure]
-    ) -> Iterator[tuple[Erasure, _Rows, Condition]]:
+    ) -> Iterator[tuple[Erasure, _RecordColumns, Condition]]:
         """Yields the erased rows of the table and of its list of versions. Raises `CannotFollow`."""
         names = set(map(fold, self._table.columns))
         if not (erasures and names >= {KEY, TIMESTAMP, PARTITION, OFFSET}):
             return  # the bridge adds these columns before it writes a row
         with_topic = TOPIC in names and is_pattern(self._job.settings.source.address)
-        table = _Rows(self._table.name, self._table.columns, {TOPIC: topic.name} if with_topic else {})
+        table = _RecordColumns(self._table.name, self._table.columns, {TOPIC: topic.name} if with_topic else {})
         places = [table]
         has_versions = self._removals.has_list(connection)
         is_updated = has_versions or bool(self._job.settings.upsert_key)
@@ -179,7 +185,9 @@ class ErasedRows:
         obeys_tombstones = is_updated and "compact" in str(topic.settings["cleanup"])
         if has_versions:
             listed = {one.name: Column("text" if isinstance(one.type, sa.Text) else "integer") for one in VERSIONS.c}
-            places.append(_Rows(VERSIONS.name, listed, {"table_name": self._table.full_name, "topic": topic.name}))
+            places.append(
+                _RecordColumns(VERSIONS.name, listed, {"table_name": self._table.full_name, "topic": topic.name})
+            )
         for rows in places:
             for erasure, keys in self._with_keys(connection, rows, tp, erasures):
                 is_exact = (rows.has_keys or not erasure.keys) and (rows.has_times or _has_no_period(erasure))
@@ -193,11 +201,11 @@ class ErasedRows:
                             continue
                         if is_sure and is_exact and (is_shown or rows is not table):
                             yield erasure, rows, condition
-                        elif rows is table and not obeys_tombstones:  # an erasure writes these
+                        elif rows is table and not obeys_tombstones:  # else the erasure's tombstones delete the rows
                             raise self._in_doubt(topic, is_sure=is_sure, is_exact=is_exact)
 
     def _with_keys(
-        self, connection: sa.Connection, rows: _Rows, tp: TopicPartition, erasures: Sequence[Erasure]
+        self, connection: sa.Connection, rows: _RecordColumns, tp: TopicPartition, erasures: Sequence[Erasure]
     ) -> Iterator[tuple[Erasure, list[str] | None]]:
         """Yields each erasure with those of its keys that rows have. It stores only digests, so all keys are read."""
         keyed = [one for one in erasures if one.keys and rows.has_keys]

@@ -1,8 +1,10 @@
-"""The rows of a view that a table lacks because they do not fit.
+"""Keeps track of the rows of a view that an SQL table lacks because they do not fit, and tries them again.
 
-A view's compacted topic keeps each row, so such a row needs no topic for errors. It is written as a withdrawal, which
-deletes its outdated version, and the list of `removals` keeps its offset until the row's next version comes. The bridge
-reads the row from there again, until it fits.
+A view's compacted topic keeps the newest version of each row, so such a row needs no topic for errors. The bridge
+writes a *withdrawal* in its place: a record that only deletes the row's outdated version from the table. The list of
+`removals`, a table in the same database, keeps the row's offset until its next version comes. The bridge reads the row
+from that offset again from time to time, until it fits, as it may after the owner has changed a column's type.
+Meanwhile a finding names the missing rows.
 """
 
 from __future__ import annotations

@@ -1,12 +1,17 @@
-"""The positions of the sink `sql:`, in a table next to its rows.
+"""Stores how far an SQL table has got in each partition, in the table `zbroker_positions` of the same database.
 
-A position only changes if it still has the value that this bridge has read. So of two bridges that write the same
-records, one commits and the other rolls back. That also settles a commit whose answer was lost.
+A position is written in one transaction with its rows, so each record is stored exactly once, also after a crash or a
+restore of the database. A position only changes if it still has the value that this bridge has read. So of two bridges
+that write the same records, one commits and the other rolls back with `PositionsMoved`. That also settles a commit
+whose answer was lost. What `move` has written counts in memory only after `committed`.
 
-A table has a position for each topic in which its records were first written; see `zbroker.client.positions`. The
-column `fingerprint` names its own offset, since people change `next_offset` alone. It also has the `_Notes`.
+A restore gives a topic a new id, so a table has a position for each topic id under which its records were first
+written; see `zbroker.client.positions`. The column `fingerprint` has JSON with a digest of the last record, by which
+the bridge notices a source that has lost records. The JSON repeats the offset, and the digest is ignored if that
+differs, since people change `next_offset` alone. It also has the fields of `_TableState`.
 
-A dropped table has no position: what is stored for it is deleted with the next position.
+The positions of a dropped table are *void*: the bridge fills a new table, and deletes them when it writes the next
+position.
 """
 
 from __future__ import annotations
@@ -28,7 +33,7 @@ from zbroker.data.bridge.endpoint import BridgeRun, PositionsMoved
 from zbroker.data.bridge.outbound.resuming import find_open_topic, offset_of_start, resume
 from zbroker.data.bridge.set_aside.own_topic import own_topic
 from zbroker.data.bridge.sql.database import create_if_missing
-from zbroker.data.bridge.sql.row_origins import Origin
+from zbroker.data.bridge.sql.row_origins import WrittenRange
 from zbroker.protocol.copies import TABLE, concerns, pending_erasures
 from zbroker.protocol.messages import Topic
 from zbroker.shared.topics import TopicIdPartition
@@ -47,7 +52,7 @@ ADD_FINGERPRINT = f"ALTER TABLE {POSITIONS.name} ADD COLUMN fingerprint TEXT"
 REFILL = "to refill the table, drop it"
 
 
-class _Notes(msgspec.Struct, omit_defaults=True):
+class _TableState(msgspec.Struct, omit_defaults=True):
     """What a position says about its table, so that a restore of the database takes it back too.
 
     Attributes:
@@ -93,7 +98,7 @@ class Positions:
         """The positions that it has deleted."""
         self._topic_names: dict[str, str] = {}
         """Of the loaded positions, by topic id."""
-        self._loaded_notes: dict[TopicIdPartition, _Notes] = {}
+        self._loaded_states: dict[TopicIdPartition, _TableState] = {}
         self._watched: set[tuple[str, int]] = set()
         """The partitions that `have_gone_back` compares."""
         self._void: dict[TopicIdPartition, Position] = {}
@@ -136,9 +141,9 @@ class Positions:
         query = sa.select(columns.topic_id, columns.partition_number, columns.next_offset, fingerprint, columns.topic)
         rows = connection.execute(query.where(columns.table_name == self._stored_name)).all()
         found = {(topic_id, number): _decode(topic_id, offset, text) for topic_id, number, offset, text, _ in rows}
-        self._loaded_notes = {(topic_id, number): _notes_in(text) for topic_id, number, _, text, _ in rows}
+        self._loaded_states = {(topic_id, number): _state_in(text) for topic_id, number, _, text, _ in rows}
         self.lacks_table = not exists
-        is_dropped = not exists and not all(notes.lacks_table for notes in self._loaded_notes.values())
+        is_dropped = not exists and not all(state.lacks_table for state in self._loaded_states.values())
         # A retry's positions stay, or the next retry would repeat what the refill writes.
         names = {row.topic_id: row.topic for row in rows if not is_dropped or self._is_for_errors(row.topic)}
         self._topic_names = names
@@ -204,8 +209,8 @@ class Positions:
             stored = self._stored[tp] = {place[0]: self._loaded[place] for place in places if place in self._loaded}
             self.checked[tp] = None
             if stored:
-                notes = self._loaded_notes[furthest(stored, lineage).topic_id, tp.partition]
-                self.applied[tp], self.checked[tp] = notes.erasure, notes.checked
+                state = self._loaded_states[furthest(stored, lineage).topic_id, tp.partition]
+                self.applied[tp], self.checked[tp] = state.erasure, state.checked
                 history = PartitionHistory(self._admin, topics[tp.topic], tp.partition)
                 advice = f"; {REFILL}" if self._job.settings.upsert_key else ""
                 offset = resume(self._job, history, [furthest(stored, lineage)], advice)
@@ -253,7 +258,7 @@ class Positions:
             if error.connection_invalidated:
                 raise
             return False
-        found = {(topic_id, number): (offset, _notes_in(text).erasure) for topic_id, number, offset, text in rows}
+        found = {(topic_id, number): (offset, _state_in(text).erasure) for topic_id, number, offset, text in rows}
         if not found or not (has_lost_table or any(self._has_gone_back(tp, found) for tp in self._watched)):
             return False
         self._watched.clear()  # some may be another bridge's by now
@@ -269,7 +274,7 @@ class Positions:
         there, here = (pending_erasures(TABLE, erasures, one) or () for one in (erasure_id, self.applied.get(tp, "")))
         return offset < position.offset or (self.has_fingerprints and len(there) > len(here))
 
-    def origins(self, tp: TopicPartition, erased_ends: Mapping[str, int], *, with_topic: bool) -> list[Origin]:
+    def origins(self, tp: TopicPartition, erased_ends: Mapping[str, int], *, with_topic: bool) -> list[WrittenRange]:
         """Returns the topics that have written rows which look like a partition's, as far as positions show.
 
         Args:
@@ -284,12 +289,12 @@ class Positions:
             if number == tp.partition and is_alike:
                 first = firsts.get(topic_id, 0)
                 found.append(
-                    Origin(range(0 if first == NO_END else first, position.offset), erased_ends.get(topic_id, 0))
+                    WrittenRange(range(0 if first == NO_END else first, position.offset), erased_ends.get(topic_id, 0))
                 )
         # A position that has gone back, as for an upsert that reads its topic again, has rows beyond it.
         end = max((one.offsets.stop for one in found), default=0)
         topic_id = furthest(self._stored[tp], self._lineages[tp]).topic_id
-        return [*found, Origin(range(end, NO_END), erased_ends.get(topic_id, 0))]
+        return [*found, WrittenRange(range(end, NO_END), erased_ends.get(topic_id, 0))]
 
     def note_erasure(self, connection: sa.Connection, tp: TopicPartition, erasure_id: str, start: int | None) -> None:
         """Writes an erasure into a partition's positions, or raises `PositionsMoved` if another bridge was faster.
@@ -311,7 +316,7 @@ class Positions:
 
     def statement_to_skip(self, topic: Topic) -> str:
         """Returns the SQL with which a user says that the table has applied a topic's erasures."""
-        applied = msgspec.json.encode(_Notes(last_to_apply(topic))).decode()
+        applied = msgspec.json.encode(_TableState(last_to_apply(topic))).decode()
         texts = ("'" + text.replace("'", "''") + "'" for text in (applied, self._stored_name, topic.name))
         update = "update {} set fingerprint = {} where table_name = {} and topic = {}".format(POSITIONS.name, *texts)
         return update if self.has_fingerprints else f"{ADD_FINGERPRINT}; {update}"
@@ -358,8 +363,8 @@ class Positions:
         place = {"table_name": self._stored_name, "topic_id": after.topic_id, "partition_number": tp.partition}
         values: dict[str, object] = {"next_offset": after.offset}
         if self.has_fingerprints:
-            notes = _Notes(erasure_id, self.checked.get(tp), self.lacks_table)
-            fields = msgspec.structs.asdict(after) | msgspec.to_builtins(notes)
+            state = _TableState(erasure_id, self.checked.get(tp), self.lacks_table)
+            fields = msgspec.structs.asdict(after) | msgspec.to_builtins(state)
             values["fingerprint"] = msgspec.json.encode(fields).decode()
         if before is None:
             try:
@@ -394,10 +399,10 @@ def _decode(topic_id: str, offset: int, fingerprint: str | None) -> Position:
     return Position(topic_id, offset)
 
 
-def _notes_in(fingerprint: str | None) -> _Notes:
+def _state_in(fingerprint: str | None) -> _TableState:
     with contextlib.suppress(msgspec.MsgspecError):
-        return msgspec.json.decode(fingerprint or "", type=_Notes)
-    return _Notes()
+        return msgspec.json.decode(fingerprint or "", type=_TableState)
+    return _TableState()
 
 
 def _stored_name(connection: sa.Connection, written: str) -> str:

@@ -1,10 +1,15 @@
-"""Deletes the rows that later records remove, by the rule of `formats.row_versions`.
+"""Works out which rows of an SQL table later records remove or replace, by the rule of `formats.row_versions`.
 
-Not every table has a column for a row's id. So a list next to it has the last record of each id that can be removed,
-and is written in the same transaction as the rows. The latest removed ids stay there, since a retry or another
-partition may yet bring an older version.
+A view or an app gives each row an id in a header. A later record may be a new version of that row, or name ids that it
+removes, as when two sessions merge into one. Not every table has a column for the id. So *the list*, the table
+`zbroker_row_versions`, has the last record of each id that can be removed. It is written in the same transaction as the
+rows, and that record's partition and offset, its *place*, find the stored row. The latest removed ids stay in the list,
+since a retry or another partition may yet bring an older version, which must not bring the row back.
 
-For a row that is `left_out`, `is_present` is null. Its entry is never trimmed.
+For example, offset 4 writes the row A, and offset 9 writes B and removes A. The bridge deletes the row with offset 4,
+and the list then has A as not present and B as present, both with offset 9.
+
+For a view's row that does not fit the table (see `left_out`), `is_present` is null. Its entry is never trimmed.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""Takes a view's table back to what the view's restored topic has.
+"""Takes a view's SQL table back to what the view's topic has after a restore from a backup.
 
-A view writes only the rows that differ from its own topic, so it never corrects a row that a restore has taken back.
-Other rows stay in their tables, since the table may be their last copy: those of other topics, and those of periods.
+The table may have rows from after the backup. A view writes only the rows that differ from its own topic, so it would
+never correct them. The bridge therefore deletes those rows, and reads the view's topic again.
+
+This is done only for views without periods. The rows of other topics, and of views with periods, stay in their tables,
+since the table may be their last copy.
 """
 
 from __future__ import annotations

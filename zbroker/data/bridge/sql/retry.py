@@ -1,4 +1,8 @@
-"""`zbroker bridge --retry` for a table. A row is that of the original record, and its position is in `--errors-to`."""
+"""Implements `zbroker bridge --retry` for an SQL table: writes the rows of the records that were set aside.
+
+A row gets the partition and offset of its original record. The position that is stored with it is that in the topic for
+errors, so a repeated retry writes no row twice, and the running bridge's positions stay as they are.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Decides which offsets of a table's rows an erasure reaches. Pure.
+"""Decides which offsets of an SQL table's rows an erasure reaches. Pure.
 
 A row shows only its partition and offset. Other topics may have written rows with the same numbers: those of other
-bridges, and those that the topic has replaced or continues after a restore. The table's positions say how far each got.
+bridges, and those that the topic has replaced or continues after a restore. The table's positions say how far each
+topic got. An offset is surely reached if it is erased in every topic that has written it. If it is erased in only some
+of them, the row may be another topic's, and must not be deleted.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 
-class Origin(NamedTuple):
+class WrittenRange(NamedTuple):
     """A topic that has written rows for some offsets of a partition, and the offset below which these are erased."""
 
     offsets: range
@@ -25,10 +27,10 @@ class Reached(NamedTuple):
     perhaps: list[range]
 
 
-def find_reached(origins: Sequence[Origin]) -> Reached:
+def find_reached(origins: Sequence[WrittenRange]) -> Reached:
     """Returns the offsets that an erasure reaches.
 
-    >>> find_reached([Origin(range(10), erased_below=8), Origin(range(3), erased_below=0)])
+    >>> find_reached([WrittenRange(range(10), erased_below=8), WrittenRange(range(3), erased_below=0)])
     Reached(surely=[range(3, 8)], perhaps=[range(0, 3)])
     """
     reached = Reached([], [])

@@ -1,11 +1,14 @@
-"""Decides how a row replaces its earlier version in a table without `--upsert`.
+"""Decides how a row replaces its earlier version in an SQL table, if the bridge has no `--upsert`.
 
-A table with the column `zbroker_row` has the ids of its rows. The bridge adds that column at the first row, but only to
-a table that it has created and marked for this. Programs may rely on the columns of any other table.
+A view or an app may correct a result. Its records have a row id in a header, which is the same for all versions of a
+row. A table with the column `zbroker_row` stores these ids, and finds the earlier version by them. The bridge adds that
+column at the first such row, but only to a table that it has created and marked for this. Programs may rely on the
+columns of any other table.
 
-There, a row updates the stored row with its primary key, if that row also has the same `_key` and the same window. So a
-primary key that does not tell keys or windows apart ends in the database's error, and never in a lost row. Without such
-a primary key, a row from `.to_table()` deletes its earlier version, and a result from `.to()` is a further row.
+In a table without that column, a row updates the stored row with its primary key, if that row also has the same `_key`
+and the same window. So a primary key that does not tell keys or windows apart ends in the database's error, and never
+in a lost row. Without such a primary key, a row from `.to_table()` deletes its earlier version, and a result from
+`.to()` is a further row.
 """
 
 from __future__ import annotations

@@ -56,7 +56,7 @@ _MILLISECOND = timedelta(milliseconds=1)
 _KINDS: dict[type, Kind] = {bool: "boolean", int: "number", float: "float"}
 _SCHEMA_KINDS: dict[ColumnType, Kind] = {"boolean": "boolean", "integer": "integer", "float": "float", "time": "time"}
 """The others are text."""
-_ORIGIN_KINDS = {TIMESTAMP: ("time", "integer", "number"), PARTITION: ("integer", "number"), TOPIC: ("text",)}
+_AGE_KINDS = {TIMESTAMP: ("time", "integer", "number"), PARTITION: ("integer", "number"), TOPIC: ("text",)}
 _NUMBER_KINDS = ("integer", "number", "float")
 _HOLDS = {"boolean": "true and false", "integer": "whole numbers of 64 bits"}
 _WORD = re.compile(rb"(\s*[-+]?[a-z]+\s*)\0*")
@@ -209,17 +209,17 @@ class Columns:
     def names_of(self, fields: Sequence[str]) -> list[str]:
         return [self.name_of(field) for field in fields]
 
-    def origin(self) -> list[str]:
+    def age_columns(self) -> list[str]:
         """Returns the columns of a row's timestamp, partition and any topic; none if their types cannot be compared."""
-        names = [name for name in self._own_names if fold(name) in _ORIGIN_KINDS]
-        return names if all(self._columns[name].kind in _ORIGIN_KINDS[fold(name)] for name in names) else []
+        names = [name for name in self._own_names if fold(name) in _AGE_KINDS]
+        return names if all(self._columns[name].kind in _AGE_KINDS[fold(name)] for name in names) else []
 
     def shows_places(self, *, with_time: bool) -> bool:
         """Returns whether stored rows show their records' keys, partitions and offsets, and any exact timestamps."""
         key, time, _, offset, *_ = (self._columns[name] for name in self._own_names)
         if self.missing or (with_time and time.kind == "time" and time.decimals in range(3)):
             return False
-        return bool(self.origin()) and key.kind == "text" and offset.kind in ("integer", "number")
+        return bool(self.age_columns()) and key.kind == "text" and offset.kind in ("integer", "number")
 
     def place(self, record: Record) -> Row:
         """Returns the values by which the row of a record is found. Its key and time let the database use an index."""

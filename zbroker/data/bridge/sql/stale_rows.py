@@ -1,6 +1,7 @@
 """Deletes the rows of a table with `--upsert` whose tombstones were removed before the bridge read them.
 
-The bridge's group holds its tombstones. So this is for a table that is behind its group, as after a restore of the
+Without its tombstone, the row of a deleted key would stay for ever. Compaction normally keeps a tombstone until the
+bridge's group has read it. So this is needed only for a table that is behind its group, as after a restore of the
 database, or whose group was deleted.
 """
 

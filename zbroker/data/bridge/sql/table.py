@@ -1,5 +1,8 @@
 """The table of the sink `sql:`: finds it, creates and widens it, and writes rows.
 
+Columns such as `_partition` and `_offset` show from which record a stored row has come. An upsert uses them to find the
+row's `Age`, so that an older record from another partition does not replace a newer row.
+
 The statements are written here, since SQLAlchemy's compiler looks for its placeholders even in the names of columns.
 """
 
@@ -42,6 +45,7 @@ VERSIONS_NAME = "zbroker_row_versions"
 TIME_INDEX = "zbroker_times"
 """Begins the name of a new table's index, and so marks a table that may get `ROW`. Up to 0.9.5, it lacked the `s`."""
 KEYS_AT_ONCE = 100
+"""The keys in one statement. More would save round trips, but databases limit a statement's parameters and depth."""
 COPY_ROWS_MIN = 50
 """Fewer rows are not worth the further round trip of a COPY."""
 _PLACEHOLDERS = {"qmark": "?", "format": "%s", "pyformat": "%s", "numeric_dollar": "${}"}
@@ -270,7 +274,7 @@ class Table:
         key: Sequence[str],
         tombstone_key: Sequence[str],
         filled: Collection[str],
-        origin: Sequence[str],
+        age_columns: Sequence[str],
     ) -> dict[Age, Row]:
         """Updates the rows with the same `key` in place, and adds the others. It needs no unique index.
 
@@ -279,17 +283,19 @@ class Table:
         Args:
             tombstone_key: the columns by which a tombstone finds the rows that it deletes.
             filled: the columns that get their default if a row lacks them.
-            origin: see `Columns.origin`.
+            age_columns: the columns of the timestamp, the partition and any topic, which show whether a row is newer.
         """
         conflicts: dict[Age, Row] = {}
         places = {id(row): at for at, row in enumerate(rows)}
         self.ages.begin_batch()
 
         def stored_ages(asked: Sequence[Row], names: Sequence[str]) -> list[Age | None]:
-            ages = self._stored_ages(connection, asked, names, origin)
+            ages = self._stored_ages(connection, asked, names, age_columns)
             if set(key) == set(tombstone_key):  # a row is one key, which has a present partition
                 for at in (at for at, age in enumerate(ages) if age is Age.UNKNOWN):
-                    ages[at] = self.ages.of(self._stored_record(connection, asked[at], names, origin), asked[at].record)
+                    ages[at] = self.ages.of(
+                        self._stored_record(connection, asked[at], names, age_columns), asked[at].record
+                    )
             return ages
 
         def replacing(candidates: Sequence[Row], ages: Sequence[Age | None]) -> list[Row]:
@@ -307,7 +313,7 @@ class Table:
                 if are_tombstones:
                     tombstones = list(run)
                     ages = stored_ages(tombstones, tombstone_key)
-                    self._delete(connection, replacing(tombstones, ages), tombstone_key, origin)
+                    self._delete(connection, replacing(tombstones, ages), tombstone_key, age_columns)
                     continue
                 latest = self._for_triggers(list({_key_of(row, key): row for row in run}.values()), places)
                 ages = stored_ages(latest, key)
@@ -363,20 +369,20 @@ class Table:
         return connection.exec_driver_sql(query, self._parameters([row], [*key, offset])[0]).first() is not None
 
     def _delete(
-        self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], origin: Sequence[str]
+        self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], age_columns: Sequence[str]
     ) -> None:
         """Deletes the rows of tombstones, except newer rows."""
         if not rows:
             return
         marks = self._placeholders()
-        condition = f"{self._age(origin, marks, by_time=True)} < {Age.NEWER} AND {self._match(key, marks)}"
+        condition = f"{self._age(age_columns, marks, by_time=True)} < {Age.NEWER} AND {self._match(key, marks)}"
         statement = f"DELETE FROM {self._sql_name} WHERE {condition}"
-        connection.exec_driver_sql(statement, self._age_parameters(rows, origin, key, by_time=True))
-        if self._layout.has_policies and set(self._stored_ages(connection, rows, key, origin)) - {Age.NEWER, None}:
+        connection.exec_driver_sql(statement, self._age_parameters(rows, age_columns, key, by_time=True))
+        if self._layout.has_policies and set(self._stored_ages(connection, rows, key, age_columns)) - {Age.NEWER, None}:
             raise Refused("a row-level security policy keeps the bridge from deleting its row")
 
     def _stored_ages(
-        self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], origin: Sequence[str]
+        self, connection: sa.Connection, rows: Sequence[Row], key: Sequence[str], age_columns: Sequence[str]
     ) -> list[Age | None]:
         """Returns for each row the age of the table's row with its key, or None if there is no such row.
 
@@ -385,9 +391,9 @@ class Table:
 
         def ask(asked: Sequence[Row], *, by_time: bool) -> Iterator[Age | None]:
             for at in range(0, len(asked), KEYS_AT_ONCE):
-                part = self._age_parameters(asked[at : at + KEYS_AT_ONCE], origin, key, by_time=by_time)
+                part = self._age_parameters(asked[at : at + KEYS_AT_ONCE], age_columns, key, by_time=by_time)
                 if at == 0 or len(part) < KEYS_AT_ONCE:
-                    query = self._age_query(len(part), origin, key, by_time=by_time)
+                    query = self._age_query(len(part), age_columns, key, by_time=by_time)
                 found = connection.exec_driver_sql(query, tuple(itertools.chain(*part))).one()
                 yield from (None if age is None else Age(age) for age in found)
 
@@ -398,44 +404,44 @@ class Table:
         return ages
 
     def _stored_record(
-        self, connection: sa.Connection, row: Row, key: Sequence[str], origin: Sequence[str]
+        self, connection: sa.Connection, row: Row, key: Sequence[str], age_columns: Sequence[str]
     ) -> Record | None:
         """Returns a row's record with the timestamp, the partition and the topic of the stored row with its key."""
-        query = f"SELECT {self._list(origin)} FROM {self._sql_name} WHERE {self._match(key, self._placeholders())}"
+        query = f"SELECT {self._list(age_columns)} FROM {self._sql_name} WHERE {self._match(key, self._placeholders())}"
         found = connection.exec_driver_sql(query, self._parameters([row], key)[0]).first()
         if found is None:
             return None
         time, partition, topic, *_ = (*found, row.record.topic)
         return replace(row.record, timestamp=_milliseconds(time), partition=partition, topic=topic)
 
-    def _age_query(self, count: int, origin: Sequence[str], key: Sequence[str], *, by_time: bool) -> str:
+    def _age_query(self, count: int, age_columns: Sequence[str], key: Sequence[str], *, by_time: bool) -> str:
         marks = self._placeholders()
         tests = (
-            f"(SELECT min({self._age(origin, marks, by_time=by_time)}) FROM {self._sql_name} "
+            f"(SELECT min({self._age(age_columns, marks, by_time=by_time)}) FROM {self._sql_name} "
             f"WHERE {self._match(key, marks)})"
             for _ in range(count)
         )
         return f"SELECT {', '.join(tests)}"
 
-    def _age(self, origin: Sequence[str], marks: Iterator[str], *, by_time: bool) -> str:
+    def _age(self, age_columns: Sequence[str], marks: Iterator[str], *, by_time: bool) -> str:
         """Returns the SQL for a stored row's `Age`. Without `by_time`, it is unknown if the partitions differ."""
-        if not origin:
+        if not age_columns:
             return f"{Age.OLDER}"
-        has_moved = f"NOT ({self._match(origin[1:], marks)})"
+        has_moved = f"NOT ({self._match(age_columns[1:], marks)})"
         moved_age = f"{Age.UNKNOWN}"
         if by_time:
-            time = self._quote(origin[0])
+            time = self._quote(age_columns[0])
             is_older, is_newer = (f"{time} >= {next(marks)} AND {time} < {next(marks)}" for _ in range(2))
             moved_age = f"CASE WHEN {is_older} THEN {Age.OLDER} WHEN {is_newer} THEN {Age.NEWER} ELSE {Age.UNKNOWN} END"
         return f"CASE WHEN {has_moved} THEN {moved_age} ELSE {Age.OLDER} END"
 
     def _age_parameters(
-        self, rows: Sequence[Row], origin: Sequence[str], key: Sequence[str], *, by_time: bool
+        self, rows: Sequence[Row], age_columns: Sequence[str], key: Sequence[str], *, by_time: bool
     ) -> list[tuple[Any, ...]]:
         """Returns each row's parameters for `_age`, followed by those of its key."""
-        if not (origin and by_time):
-            return self._parameters(rows, [*origin[1:], *key])
-        kind = self.columns[origin[0]].kind
+        if not (age_columns and by_time):
+            return self._parameters(rows, [*age_columns[1:], *key])
+        kind = self.columns[age_columns[0]].kind
         adapt = self._adapter(kind)
 
         def bounds(row: Row) -> Iterator[Any]:
@@ -444,7 +450,9 @@ class Table:
                 value = EPOCH + timedelta(milliseconds=timestamp) if kind == "time" else timestamp
                 yield value if adapt is None else adapt(value)
 
-        parts = zip(self._parameters(rows, origin[1:]), map(bounds, rows), self._parameters(rows, key), strict=True)
+        parts = zip(
+            self._parameters(rows, age_columns[1:]), map(bounds, rows), self._parameters(rows, key), strict=True
+        )
         return [(*partition, *times, *values) for partition, times, values in parts]
 
     def _update(

@@ -1,4 +1,14 @@
-"""Writes the rows of one transaction, in the way that `--upsert` or `row_versions` has chosen for the table."""
+"""Writes the rows of one transaction to an SQL table, and deletes the stored rows that they replace.
+
+There are four ways:
+
+- With `--upsert`, a row updates the stored row with the same values in the named fields.
+- Otherwise, the rows of views and apps have ids, by which a correction replaces its earlier version. If the table has a
+  column for the ids, that column finds the earlier version.
+- If it has none, the table's primary key finds the earlier version, or else its *place*: the partition and offset of
+  its record, which `Removals` remembers for each id.
+- All other rows are inserted.
+"""
 
 from __future__ import annotations
 
@@ -122,9 +132,9 @@ class RowWriter:
         filled = self._filled.add(connection, rows)
         # The list of versions has ordered a table's rows by their arrival. A newer total may have an earlier timestamp.
         is_ordered = not self._key and self._removals.is_stored and all(kind_in(row.record.headers) for row in rows)
-        origin = () if is_ordered else columns.origin()
+        age_columns = () if is_ordered else columns.age_columns()
         conflicts = self._table.upsert(
-            connection, rows, columns.names_of(key), columns.names_of(tombstone_key), filled, origin
+            connection, rows, columns.names_of(key), columns.names_of(tombstone_key), filled, age_columns
         )
         if not self._key:
             return  # a result's versions have one timestamp, so no clock is to blame

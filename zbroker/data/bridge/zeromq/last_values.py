@@ -1,4 +1,7 @@
-"""`--last-values`: the newest record or window of each key, in bounded memory."""
+"""Keeps the newest record or window of each key for `--last-values`, in bounded memory.
+
+A `pub:` sink sends these to each new subscriber, which otherwise would know nothing of a key until its next message.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +41,7 @@ class LastValues:
         for record in records:
             last = self.records.get(record.key)
             age = self._age_of(last, record)
-            # Records without a key take turns between partitions, and old records are read in any order.
+            # Records without a key are spread over partitions, and old records are read in any order.
             if record.key is not None and (age is Age.UNKNOWN or (age is Age.NEWER and is_live)):
                 self._job.warn_seldom(age.name, describe_conflict(record, age, "last value"), CONFLICT_WARNING_S)
             if age is not Age.NEWER:

@@ -1,7 +1,9 @@
-"""How long a live `pub:` bridge waits for room in a subscriber's queue. Pure; times are monotonic seconds.
+"""Decides how long a live `pub:` bridge waits for room in a subscriber's queue. Pure; times are monotonic seconds.
 
 The bridge sends records in bursts, so without a wait a burst would overflow the queue of every subscriber. But each
-wait delays all subscribers, and ZeroMQ does not say whose queue is full.
+wait delays all subscribers, and ZeroMQ does not say whose queue is full. So waits are paid from a budget, as in a token
+bucket: each second adds 0.1 s, and the budget holds at most 0.3 s. A subscriber that has no room after the wait misses
+messages.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""The sink `pub:`, without `--newest`.
+"""Implements the sink `pub:` without `--newest`, which publishes records to ZeroMQ subscribers.
 
-A replay waits for its slowest subscriber, and while it has none.
-A live bridge skips a subscriber whose queue outlasts its `Patience`.
+A replay of stored records must lose nothing. So it waits for its slowest subscriber, and while it has none. A *live*
+bridge sends records as they arrive, and one slow subscriber must not delay the others. So it skips a subscriber whose
+queue stays full for longer than `Patience` allows. A *recorder* is a bridge with a `sub:` source. It identifies itself
+by a special subscription, its *mark*, so that it does not get the records of its own topic back.
 
 The queue is short, because ZeroMQ counts messages of any size. It cannot follow the messages' size: a connection
 stops for good if its high-water mark is lowered while it is open.

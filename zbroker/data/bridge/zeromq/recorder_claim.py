@@ -1,4 +1,9 @@
-"""Keeps a command that was given twice from recording a feed twice."""
+"""Keeps a second bridge on this machine from recording the same feed into the same topic.
+
+A publisher sends each message to all subscribers. So if a user starts the same `sub:` bridge twice, both work without
+an error, and every message is stored twice. The first bridge therefore holds a *claim*, a lock on this machine that is
+named after the address, the subscriptions, the cluster and the topic.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The subscriptions by which a `sub:` source tells a `pub:` sink what it records. Pure.
+"""Builds and reads the subscriptions by which a `sub:` source tells a `pub:` sink what it records. Pure.
+
+A *recorder* is a bridge that stores a publisher's messages in a topic. If that topic is replayed on the device's
+address while the recorder still runs, the old messages would be stored again as new ones. So a recorder subscribes to a
+*mark*, such as `~zbroker-records imu CLUSTER_ID`, and the replaying sink sends it nothing.
 
 A subscription is all that a SUB can tell its peer, and proxies pass it on. An XPUB device sees these marks too. So they
 are text, sort behind the usual prefixes, and are never cancelled.

@@ -1,4 +1,11 @@
-"""Who subscribes to a `pub:` sink. Grants their subscriptions, except to recorders that must not store the messages."""
+"""Tracks the subscribers of a `pub:` sink, and grants their subscriptions, except those of certain recorders.
+
+A *recorder* is a bridge that stores a publisher's messages in a topic. It names that topic in a special subscription,
+its *mark*. A recorder gets nothing if it would store the messages in the topic that they come from, or old messages
+among a device's live ones. Other recorders are served, but a replay first says so, and leaves time to stop it.
+
+A subscriber's `granted` prefixes are those whose messages the socket sends to it.
+"""
 
 from __future__ import annotations
 

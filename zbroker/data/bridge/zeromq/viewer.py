@@ -1,7 +1,9 @@
-"""The publisher's side of one connection in ZMTP 3, ZeroMQ's protocol, for `--newest`. Pure.
+"""Speaks the publisher's side of ZMTP 3, ZeroMQ's protocol, on one connection of a `--newest` sink. Pure.
 
-A viewer is *busy* from a message until it has answered the PING behind that message. libzmq answers once it has put
-the message into its socket's queue, so no old message waits in the network's buffers.
+A *viewer* is a subscriber that wants only the newest message, such as a display of camera frames. ZeroMQ's PUB socket
+would queue the old messages for a slow viewer. Here a viewer is *busy* from a message until it has answered the PING
+behind that message, and at most one message, the newest, waits for a busy viewer. libzmq answers once it has put the
+message into its socket's queue, so no old message waits in the network's buffers.
 """
 
 from __future__ import annotations
