@@ -40,10 +40,10 @@ from zbroker.errors import (
     GroupNotEmpty,
     InvalidRequest,
     UnknownGroup,
-    no_partition,
     UnknownTopic,
     ZBrokerError,
     error_from_code,
+    no_partition,
 )
 from zbroker.protocol import messages
 from zbroker.protocol.added_partitions import first_added_of, parse_mark

@@ -39,16 +39,15 @@ from zbroker.client.producer.partitioner import crc32
 from zbroker.client.producer.untold_failures import UntoldFailures
 from zbroker.client.records import Headers
 from zbroker.errors import (
-    no_partition,
     BufferFull,
     ClientClosed,
     InvalidRequest,
     KeyRefused,
     MessageTooLarge,
-    UnknownPartition,
     WaitTimedOut,
     ZBrokerError,
     clone_error,
+    no_partition,
 )
 from zbroker.protocol.loaded_history import attributes_of_load
 

@@ -30,13 +30,13 @@ from zbroker.client.producer.sender import Sender, SenderContext, SenderSettings
 from zbroker.client.producer.transaction_manager import TransactionManager, TransactionState, abort_reason
 from zbroker.client.records import RecordMetadata, TopicPartition
 from zbroker.errors import (
-    no_partition,
     ClientClosed,
     KeyRefused,
     TransactionAborted,
     UnknownTopic,
     ZBrokerError,
     clone_error,
+    no_partition,
 )
 from zbroker.protocol.messages import ProduceReply
 

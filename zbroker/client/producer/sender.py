@@ -56,7 +56,7 @@ import msgspec
 
 from zbroker.base.units import Address
 from zbroker.client.network.backoff import RetryBackoff, is_leadership_change
-from zbroker.client.network.metadata import LeaderAndEpoch, MetadataCache, TopicView
+from zbroker.client.network.metadata import LeaderAndEpoch, MetadataCache
 from zbroker.client.network.network_client import Body, InFlightRequest, NetworkClient, ReplyOrError
 from zbroker.client.network.routed_request import with_unknown_outcome
 from zbroker.client.producer.accumulator import Accumulator
@@ -78,17 +78,16 @@ from zbroker.client.producer.stalled_partitions import StalledPartitions
 from zbroker.client.producer.transaction_manager import TransactionManager
 from zbroker.client.records import TopicPartition
 from zbroker.errors import (
-    no_partition,
     Conflict,
     DeliveryTimeout,
     MessageTooLarge,
     NotLeader,
     OutOfOrderSequence,
     ProducerFenced,
-    UnknownPartition,
     UnknownProducer,
     ZBrokerError,
     is_schema_refusal,
+    no_partition,
 )
 from zbroker.protocol import messages
 from zbroker.protocol.batch import encode_batch, set_producer
