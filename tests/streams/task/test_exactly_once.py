@@ -216,7 +216,7 @@ def test_state_of_a_newer_format_stops_the_task_before_it_writes(monkeypatch: py
     written = len(commit_log(test).batches)
     monkeypatch.setattr("zbroker.streams.task.progress.NEWEST_FORMAT", 0)
     test.crash()
-    with pytest.raises(AppFailed, match="has format 6, and this zbroker knows up to 0"):
+    with pytest.raises(AppFailed, match="has format 7, and this zbroker knows up to 0"):
         test.send("in", 2, "k")
     assert len(commit_log(test).batches) == written
 
