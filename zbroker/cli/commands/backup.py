@@ -14,7 +14,7 @@ from zbroker.cli.formatting import format_count, format_size, format_timestamp
 from zbroker.cli.help import epilog
 from zbroker.cli.parsing import LocalPath, WholeNumber, client_options, connection_options, json_option, yes_option
 from zbroker.cli.terminal import Interrupted, confirm, print_error, print_info, print_json, progress_bar
-from zbroker.errors import TopicExists
+from zbroker.errors import TopicExists, UnknownTopic
 
 if TYPE_CHECKING:
     from zbroker.backup import BackupReport, RestoreReport
@@ -169,6 +169,8 @@ def restore(
         raise Interrupted("run the same command again to continue") from None
     except TopicExists as error:  # the usual advice for this error is meant for `topic create`
         raise click.ClickException(str(error)) from error
+    except UnknownTopic as error:  # neither the advice to create it nor that to restore first fits here
+        raise click.ClickException(str(error)) from None
     if as_json:
         print_json(report)
     _print_restore(folder, topics, report, dry_run=dry_run)
