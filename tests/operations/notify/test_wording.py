@@ -131,3 +131,9 @@ def test_0_28_reads_the_ledger_and_its_newer_entry_gets_no_outdated_count():
 
 def test_a_finding_for_anybody_has_no_key():
     assert "van-1" not in repr(without_data(app_key(1)))
+
+
+def test_an_entry_is_read_as_written_if_its_time_zone_has_parentheses():
+    since = "2027-01-10 09:00:00 Central Standard Time (Mexico)"
+    ledger = {ProblemId("node_down", "node1"): Entry(3, True, "node1 is down (since noon)", since, 77)}
+    assert from_stored(to_stored(ledger)) == ledger

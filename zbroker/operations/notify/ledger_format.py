@@ -26,7 +26,7 @@ from zbroker.operations.notify.problems import ProblemId
 from zbroker.operations.notify.tracker import Entry, Ledger
 
 _DETAILS = "details"
-_WITH_TIMES = re.compile(r"(.*) \(since ([^;()]*); reported at (\d+)\)", re.DOTALL)
+_WITH_TIMES = re.compile(r"(.*) \(since ([^;]*); reported at (\d+)\)", re.DOTALL)
 
 
 class StoredEntry(NamedTuple):
