@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import duckdb
 import pyarrow as pa
@@ -20,6 +21,7 @@ from zbroker.data.archive.folders import TopicFiles, open_store
 from zbroker.data.archive.store import ArchiveError
 from zbroker.data.queries.expressions import Expressions
 from zbroker.data.queries.scope import Scope
+from zbroker.data.queries.session import archive_error_in
 from zbroker.data.queries.statement import syntax_nodes
 
 MARCH_3 = 1_772_496_000_000
@@ -182,3 +184,14 @@ def test_a_replay_checks_the_headers_of_pages(archive, topic, run, servers):
     status, said = run(f"parquet:{archive.folder}", f"topic:{topic}", "--servers", servers)
     assert status == 1
     assert "does not match its checksum" in said
+
+
+@pytest.mark.parametrize("method", ["execute", "sql"])
+def test_an_archives_error_passes_through_duckdb_in_any_wording(method):
+    source = Mock(size=1000, read_at=Mock(side_effect=ArchiveError("in any\nwording")))
+    files = CheckedFiles()
+    with duckdb.connect() as connection:
+        connection.register_filesystem(files)
+        with pytest.raises(duckdb.Error) as raised:
+            getattr(connection, method)(f"from read_parquet('{files.show('any.parquet', source)}')")
+    assert str(archive_error_in(raised.value)) == "in any\nwording"
