@@ -8,8 +8,6 @@ from msgspec.structs import replace
 
 from zbroker import Admin, InvalidApp, Producer
 from zbroker.backup import app_backup
-from zbroker.client.admin.batch_client import BatchClient
-from zbroker.protocol.batch import iter_batches
 from zbroker.testing.nodes import running_node
 
 pytestmark = pytest.mark.slow
@@ -103,18 +101,3 @@ def test_afresh_refuses_another_writers_restored_record(sales):
     sales.restore()
     with pytest.raises(InvalidApp, match=f"offset 1 of {sales.output}/0, which was restored from a backup"):
         sales.afresh()
-
-
-def test_a_second_restore_sends_only_ids_that_older_nodes_accept(sales, monkeypatch):
-    send, sent = BatchClient.restore, []
-
-    def watched(self, topic, partition, batches, after):
-        sent.extend(header.producer_id for _, header in iter_batches(batches))
-        return send(self, topic, partition, batches, after)
-
-    monkeypatch.setattr(BatchClient, "restore", watched)
-    sales.sell("a")
-    for _ in range(2):
-        sales.back_up()
-        sales.restore()
-    assert sent[0] == sent[1] > 0

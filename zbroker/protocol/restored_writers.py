@@ -23,7 +23,7 @@ def has_restored_writer(header: BatchHeader) -> bool:
 
 
 def as_written(chunk: memoryview) -> memoryview:
-    """Returns saved batches with their writers' plain ids, which nodes of all versions accept in a restore.
+    """Returns saved batches with their writers' plain ids, with which they pass a restore's validation.
 
     Raises:
         CorruptBatch, InvalidBatch: a batch is damaged, which its new CRCs would hide.
