@@ -1,5 +1,8 @@
 """Backups: a client that saves a running cluster's records in a folder, and restores them into a new cluster.
 
+In this package, a *copy* is the saved files of one partition (`SavedPartition`), and a *run* is one execution of
+`backup` or `restore`. To *prune* is to remove from the backup what the cluster has deleted, which only `--prune` does.
+
 `backup_job`       `backup`: which topics and offsets to save
 `partition_copier` saves one partition, or adds what is new
 `holes`            the offsets that a copy lacks, because the cluster could not read them

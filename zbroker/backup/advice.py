@@ -1,6 +1,9 @@
-"""What a restore advises if topics are in its way. Each piece of advice is a command that can be pasted.
+"""Words the advice for a restore that is refused because the cluster has topics with the saved topics' names.
 
-It never advises to delete a saved topic itself, and has the records of any other topic saved before it is deleted.
+Programs often create their topics again in a new cluster before anybody restores them. The advice consists of commands
+that can be pasted, so it must be safe. It does not tell the user to delete an original, which is the very topic that
+was backed up. Before another topic is deleted, it has the topic's records saved to a file, unless the topic is known to
+have had none. The state of apps and of the MQTT server is not saved, since it cannot be appended to the restored state.
 """
 
 from __future__ import annotations

@@ -1,15 +1,19 @@
-"""Saves stream apps so that they can go on after a restore, although topics are not saved at one instant.
+"""Saves stream apps so that they can continue after a restore, although topics are not saved at one instant.
 
-A commit log is the truth about its task. So these are read first, in this order, and all other topics after them:
+Apps keep running during a backup. If a topic were saved before a commit that refers to it, the restored task would have
+a position behind the end of its input, or would never send results that the restored output lacks. So whatever reads or
+writes a topic is saved before that topic. One *round* copies, in this order:
 
-1. Commit logs, a stage's before that of the stage whose results it reads. No task has then processed a result that
-   its sender has not committed.
-2. Repartition topics, which have to reach back to their readers' positions. Apps delete what they have processed. If
-   they were quicker, both steps are done again, and take only moments then.
+1. The registries and the commit logs. A stage's commit log comes before that of the stage whose results it reads, so no
+   saved task has processed a result that its sender's saved commit lacks.
+2. The repartition topics, whose copies have to begin at or before the saved positions of their readers. But apps delete
+   the records that they have processed. If they were quicker, another round follows, which copies only what is new and
+   is therefore fast. The order of the stages is known only from their commits, so a new order needs another round too.
 
-The topics that are saved later have all that the commits refer to, and newer results too, which a restore leaves out.
-The copies of an app replace the earlier ones together, once those topics are saved. They have only what is live: the
-last value of each key, and the records that are not processed yet.
+All other topics are saved afterwards. They have everything that the commits refer to, and newer results too, which a
+restore leaves out (`app_restore`). Only then does `finish` replace all of an app's earlier copies in the manifest
+together. The new copies have only what is *live*: the last value of each key, and the records that are not processed
+yet.
 """
 
 from __future__ import annotations
@@ -74,7 +78,7 @@ class _Log:
         return self.saved.partitions[self.number]
 
     def read_on(self, folder: BackupFolder) -> None:
-        """Takes what the copy has gained."""
+        """Reads the records that the copy has gained since the last call, or all if the copy was replaced."""
         copy, start = self._read
         if copy is not self.copy:
             self.live, self.task, start = {}, SavedTask(), 0
@@ -93,7 +97,7 @@ class AppBackup:
     def __init__(
         self, client: BatchClient, folder: BackupFolder, manifest: Manifest, report: BackupReport, main: PartitionCopier
     ) -> None:
-        """`main` is told of the progress."""
+        """Begins without any app. `main` is the copier of the other topics, which reports the run's progress."""
         self._client, self._folder, self._manifest, self._report = client, folder, manifest, report
         self._advance = main.advance
         self._logs: list[_Log] = []
@@ -223,7 +227,7 @@ class AppBackup:
         before: set[str],
         patterns: list[str],
     ) -> None:
-        """Puts the copies into the manifest, of apps whose other topics are saved.
+        """Puts the new copies of each app into the manifest, provided that the app's inputs and outputs were saved.
 
         Args:
             whole: how many partitions each chosen topic has, by name. `failed`: those that are not saved to their ends.
@@ -278,7 +282,11 @@ class AppBackup:
                     self._failed[log.app] = f"{log.topic.name}/{log.number} cannot be read: {error}"
 
     def _keep_readers_of(self, kept: set[str]) -> None:
-        """Adds the apps that read results of those that keep an older copy: a restore leaves such results out."""
+        """Adds to `kept`, the apps whose older copies stay, every app that reads their results.
+
+        A restore leaves out the results that are newer than an app's saved commit, so no saved reader may have
+        processed them.
+        """
         while True:
             written = {name: log.app for log in self._logs if log.app in kept for name in _outputs(log)}
             more = {

@@ -1,4 +1,12 @@
-"""The compacted topics of a stream app in a backup: what they say, and copies that have only their live records."""
+"""Reads the saved internal topics of stream apps, and builds new batches for them.
+
+A backup needs each task's last commit to know which topics and offsets the app depends on (`app_backup`). A restore
+needs it to give the app's state the new topic ids (`app_restore`). Both then write registries and commit logs anew from
+keys and values, with offsets from 0 on. `pack` does that, and has nothing to do with the glossary's packs.
+
+A registry's *former writers* are the producer ids of the app's earlier tasks, by which the app recognizes its own
+results. They are handled apart from the other records, since their record has a header.
+"""
 
 from __future__ import annotations
 
@@ -124,7 +132,7 @@ class SavedTask:
         self._progress: bytes | None = None
 
     def take(self, key: bytes, value: bytes | None) -> None:
-        """The log's next record."""
+        """Takes the commit log's next record."""
         if key == PROGRESS:
             self._progress = value
         elif key.startswith(IDENTITY) and not self.first_topic_id:
@@ -133,7 +141,7 @@ class SavedTask:
             self.first_topic_id = (value or b"").decode(errors="replace")
 
     def progress(self) -> Progress | None:
-        """That of the last commit. Raises one of `UNREADABLE`."""
+        """Returns the progress of the last commit, or None if there is no commit. Raises one of `UNREADABLE`."""
         if self._progress is None:
             return None
         msgspec.msgpack.decode(self._progress, type=StateFormat).check("its commit log")

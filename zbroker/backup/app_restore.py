@@ -1,16 +1,26 @@
-"""Makes the saved state of stream apps that of the restored topics, so that the apps go on as after a crash.
+"""Rewrites the saved state of stream apps during a restore, so that the apps continue as they would after a crash.
 
-============================================= =====================================================================
-in the backup                                 in the cluster
-============================================= =====================================================================
-topic ids in commits and in the registry      those of the restored topics
-a task's producer id, epochs and sequences    new ones, as at its first start. The old id only identifies results
-results that a commit has, and their topic    they count as delivered
-results that only a commit has                the task sends them
-results that are newer than the last commit   are left out, and their offsets stay empty: the task computes them again
-============================================= =====================================================================
+Unchanged, that state would be useless. It names topics by their ids, and restored topics have new ids. Also, a backup
+saves an app's commit logs before its output topics (`app_backup`), so an output topic may have results that the last
+saved commit does not know of. The task would compute these again, and the topic would have them twice.
 
-An app that cannot go on is restored as it was saved. It then notices the other topic ids, and asks for a reset.
+So the registry and the commit logs get the ids of the restored topics. Each task takes a new producer id, as at its
+first start, and keeps the old id only to recognize its earlier results.
+
+A task commits its results first and sends them afterwards, so a commit has a list of the batches that are not known to
+be delivered (`OutputProgress.queue`, which is no queue of jobs). Their producer id, epoch and sequence show which of
+them the saved output topic has. Each batch of results is in one of three situations:
+
+- The last saved commit lists it, and the topic has it. It is taken off the list, so it is not sent again.
+- The commit lists it, and the topic lacks it. It stays on the list, and the task sends it.
+- The topic has it, and it is newer than the commit, or *ahead*. The restore leaves it out, and its offsets stay empty.
+  The task computes it again.
+
+For example, a commit lists the batches with the sequences 10 and 11, and the topic has 10, 11 and 12, with one record
+each. The restored commit lists nothing, and the restored topic lacks 12.
+
+An app that cannot continue, for example because one of its topics is not restored, is restored as it was saved. It then
+notices the new topic ids, and asks for a reset.
 """
 
 from __future__ import annotations
@@ -57,17 +67,18 @@ class _Task(msgspec.Struct):
 
 
 class AppRestore:
-    """The apps of one run of `restore`.
+    """Plans how one restore treats the stream apps, and then yields the batches to restore.
 
     Attributes:
-        going_on: the names of those that need no reset. `notes`: sentences about them and the others.
-        left_out: how many results are, by topic id.
+        going_on: the names of the apps that need no reset.
+        notes: sentences for the report.
+        left_out: by saved topic id, the number of results that are ahead of their commits, and are not restored.
     """
 
     def __init__(
         self, folder: BackupFolder, manifest: Manifest, chosen: list[SavedTopic], states: Mapping[str, str]
     ) -> None:
-        """Reads what is needed.
+        """Reads the saved registries and commit logs, and compares them with the saved output topics.
 
         Args:
             states: of the chosen topics, by id: `new`, or `begun` or `done` by an earlier restore.
@@ -102,7 +113,7 @@ class AppRestore:
         ]
 
     def _prepare(self, app: str) -> None:
-        """Raises one of `UNREADABLE` if the app cannot go on; then nothing of it is changed."""
+        """Plans one app's restore. Raises one of `UNREADABLE` if the app cannot continue, and then plans nothing."""
         if app not in self._manifest.apps:
             raise InvalidApp(
                 "the backup lacks a consistent copy of it: an older zbroker made the backup, or the backup has only "
@@ -139,13 +150,20 @@ class AppRestore:
             self._ahead[place] |= batches
 
     def _follow_loss(self, position: Position) -> None:
-        """Moves a position with its records, if a restore puts lost records before them."""
+        """Moves an input position with its records, if the restore inserts lost records before them (`histories`)."""
         copies = self._chosen[position.topic_id].partitions[position.partition :]
         if copies and isinstance(copies[0], JoinedCopy):
             position.offset = place_position(copies[0].histories, position.offset, position.epoch)
 
     def _is_restored(self, name: str, topic_id: str) -> bool:
-        """False for a topic that the cluster had deleted: the app deals with that as it would have there."""
+        """Returns whether a topic that an app uses is restored with it.
+
+        False means that the cluster had deleted the topic, or that the backup lacks it. The app then deals with the
+        missing topic by itself.
+
+        Raises:
+            InvalidApp: the topic is saved and was not deleted, but the user has not chosen it.
+        """
         saved = self._manifest.topic(topic_id)
         if topic_id not in self._chosen and saved is not None and not saved.deleted:
             raise InvalidApp(f"topic {name} is not restored with it")
@@ -164,7 +182,11 @@ class AppRestore:
         return _Task(task.producer_id, progress, spans)
 
     def _compare(self, topic_id: str, copy: SavedPartition, tasks: list[_Task]) -> dict[int, int]:
-        """Takes what a partition has out of the tasks' queues. Returns its batches that no saved commit has."""
+        """Compares a saved output partition with the tasks' last commits.
+
+        Takes the batches that the partition has off the tasks' lists of undelivered batches. Returns the batches that
+        are ahead of the commits, as their numbers of records by base offset.
+        """
         writers: dict[int, tuple[_Task, OutputProgress]] = {}
         for task in tasks:
             of_topic = {one.partition: one for one in task.progress.outputs.values() if one.topic_id == topic_id}
@@ -200,7 +222,9 @@ class AppRestore:
     def batches(
         self, topic: SavedTopic, copy: SavedPartition, size: int, ids: Mapping[str, str]
     ) -> Iterator[tuple[memoryview, int]]:
-        """What to restore of any partition, as `BackupFolder.batches` yields it.
+        """Yields the batches to restore into any partition, in pieces as `BackupFolder.batches` does.
+
+        An app's registry and commit logs are rewritten, and its output topics lack the results that are ahead.
 
         Args:
             ids: the ids of the restored topics, by those in the backup.
@@ -222,10 +246,11 @@ class AppRestore:
                     yield memoryview(b"".join(piece[at : at + one.size] for at, one in kept)), kept[-1][1].next_offset
 
     def _whole_table_of(self, commit_log: str) -> str:
-        """Returns the saved id of a stage's table, if the table is sure to get all rows of the saved state.
+        """Returns the saved id of the topic that a pipeline's `.to_table()` writes, if it is restored with all rows.
 
-        A result that is left out may have made compaction remove its row's earlier version. And an earlier restore may
-        have used an older backup.
+        Returns "" if the topic may lack rows that the saved state counts as written. That is possible if a result is
+        left out, since compaction may have removed its row's earlier version. It is also possible if an earlier restore
+        has completed the topic, since that may have used an older backup.
         """
         entries = (entry for registry in self._registries.values() for entry in registry.values())
         table_id = next(entry.table_id for entry in entries if commit_log in entry.topics)
@@ -235,6 +260,7 @@ class AppRestore:
     def _commit_log(
         self, copy: SavedPartition, task: _Task | None, ids: Mapping[str, str], table_id: str
     ) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the keys and values of a task's new commit log, without its producer and delivered results."""
         queued = {one.key for output in task.progress.outputs.values() for one in output.queue} if task else set()
         table_ids: dict[str, str] = {}
         for _, key, value in saved_records(self._folder, copy):
@@ -259,6 +285,7 @@ def _entry(value: bytes) -> PipelineEntry:
 
 
 def _pop(output: OutputProgress, spans: Mapping[bytes, list[int]]) -> None:
+    """Marks an output's first undelivered batch as delivered."""
     first = output.queue[0]
     output.sequence += spans[first.key][first.delivered]
     first.delivered += 1
@@ -267,6 +294,7 @@ def _pop(output: OutputProgress, spans: Mapping[bytes, list[int]]) -> None:
 
 
 def _moved_entry(entry: PipelineEntry, ids: Mapping[str, str]) -> PipelineEntry:
+    """Returns a registry entry with the restored topics' ids. `ids` has them by the saved ids."""
     return msgspec.structs.replace(
         entry,
         topics={name: (ids.get(topic_id, topic_id), count) for name, (topic_id, count) in entry.topics.items()},
@@ -279,6 +307,7 @@ def _moved_entry(entry: PipelineEntry, ids: Mapping[str, str]) -> PipelineEntry:
 
 
 def _moved_progress(progress: Progress, ids: Mapping[str, str]) -> Progress:
+    """Gives a task's progress the restored topics' ids, and resets what held only in the old topics."""
     for position in progress.positions.values():
         if position.topic_id in ids and not app_of(position.topic):
             position.earlier[position.topic_id] = EarlierTopic(position.offset, position.offset)

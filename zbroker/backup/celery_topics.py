@@ -1,4 +1,10 @@
-"""Celery's topics in a backup. A worker that starts on a new cluster creates them, and must not block a restore."""
+"""Decides which of Celery's topics a restore may replace, and which of their saved records it leaves out.
+
+A restore is refused if the cluster has topics with the saved names. But a Celery worker that is running creates its
+topics as soon as it reaches a new, empty cluster, and would so block every restore. Such topics are replaced if they
+have nothing to keep. That holds for the *shared* topics of a namespace (the name prefix of one Celery app), whose
+commands, replies and events matter only for a moment. It holds for a topic of tasks only if it has never had a record.
+"""
 
 from __future__ import annotations
 

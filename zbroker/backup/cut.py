@@ -1,8 +1,16 @@
 """Takes a cut: the groups' offsets and the partitions' ends at a moment when no transaction is being committed.
 
-Each transaction then has all its records before the ends and its offsets in the groups, or is open, or is aborted. The
-coordinators pause commits meanwhile, and sends go on. A pause ends by itself, and a new coordinator does not know of
-it. So a cut counts only if each coordinator confirms afterwards that it has decided no commit.
+A backup copies partitions at different times, so it could have a transaction's records in one partition and lack them
+in another, or lack its offsets. At a cut, each transaction is either committed, with all its records before the ends
+and its offsets in the groups, or is open, or is aborted. `copy_to` extends each partition's saved files exactly to its
+end, and lists the records of the open transactions, which a restore leaves out.
+
+1. The transaction coordinators pause commits, and the markers of earlier commits are awaited. Sends go on.
+2. The groups' offsets, the stream apps' commits and the partitions' ends are read, in this order.
+3. The coordinators resume.
+
+A pause ends by itself after a second unless it is renewed, and a new coordinator does not know of it. So the cut is
+valid only if each coordinator has the same leader epoch and the same count of commits in step 3 as in step 1.
 """
 
 from __future__ import annotations

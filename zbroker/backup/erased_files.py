@@ -1,7 +1,19 @@
-"""Applies the cluster's erasures to a backup's own files. Fetching again would lose records that only the backup has.
+"""Removes erased records from a backup's files, and gives restored topics their erasures.
 
-The manifest gets a topic's erasures first, and `SavedTopic.erased` last. A restore filters the records in between. A
-copy that changes gets a new folder, so the old one is whole until the manifest names its successor.
+Erased records must not survive in a backup. Fetching the partition again would lose the records that only the backup
+still has, so the files are rewritten instead:
+
+1. A backup saves a topic's new erasures in the manifest (`SavedTopic.erasures`).
+2. Each *copy*, the saved files of one partition, is written to a new folder if it has erased records. The old folder
+   stays whole until the manifest names the new one.
+3. `SavedTopic.erased` becomes the id of the last erasure.
+
+If a run ends between steps 1 and 3, the erasures after that id are *unapplied*, and a restore filters their records out
+as it reads.
+
+An erasure that selects no record is a forced *compaction*: it removes the records that a later record of their key
+replaces (`old_versions`). Erasures also reach the *old copies*, which have records that the cluster has lost
+(`histories`), and the saved files of a restored topic's deleted ancestors.
 """
 
 from __future__ import annotations
@@ -54,7 +66,10 @@ def _after_applied(topic: SavedTopic) -> Sequence[Erasure]:
 
 
 def _for_lost_records(erasures: Iterable[Erasure]) -> list[Erasure]:
-    """Returns erasures as they reach the records that the cluster had lost: of earlier epochs, at any offset."""
+    """Returns erasures that reach the records which the cluster had lost before the erasures were made.
+
+    Such records may lie behind an erasure's end offset, but they have an earlier leader epoch.
+    """
     return [replace(one, ends=tuple((MAX_INT64, epoch - 1) for _, epoch in one.ends)) for one in erasures]
 
 
@@ -134,7 +149,11 @@ def erase_in_files(folder: BackupFolder, manifest: Manifest) -> list[str]:
 
 
 def delete_in_old_copies(folder: BackupFolder, manifest: Manifest) -> list[str]:
-    """Removes from old copies the keys that were deleted since, whose tombstones will expire. As `erase_in_files`."""
+    """Removes from old copies the keys for which the newest copy has tombstones.
+
+    The tombstones will expire, and a restore would then bring these keys back from the old copies. Returns and raises
+    as `erase_in_files` does.
+    """
     eraser = _Eraser(folder, manifest)
     for topic in (one for one in manifest.topics if compacts(one.settings)):
         for copy in (one for one in topic.partitions if one.earlier):

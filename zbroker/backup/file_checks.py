@@ -1,7 +1,11 @@
-"""Verifies a share of the saved files in each run, and saves a damaged file again while the cluster has its records.
+"""Verifies some of the saved files in each run, and saves a damaged file again while the cluster has its records.
 
-The files take turns, so that all are checked although a run's work does not grow with the backup. A repaired copy gets
-a new folder, so the old one is as it was until the manifest names its successor.
+Otherwise damage on the backup's disk would be found only by a restore, when the cluster's records are gone. Each run
+reads about `CHECKED_BYTES` of the files that have waited longest, so all files are checked in time, although a run's
+work does not grow with the backup.
+
+A repair writes the partition's files, its *copy*, to a new folder. The old folder stays as it was until the manifest
+names the new one.
 """
 
 from __future__ import annotations

@@ -1,14 +1,22 @@
-"""Where the records and the readers of a partition go if the cluster has lost saved records. Pure.
+"""Decides at which offsets a restore puts records and readers, if the cluster has lost saved records. Pure.
 
-Each loss begins another *history* of the partition, which has its own copy. A history may share its first records with
-an earlier history, and then has *later* records, whose offsets the lost records may have had. A restore gives each
-record one *place*, which is its offset in the restored partition: the later records move behind all earlier ones.
+After an unclean election or a start from a disk image, a partition lacks records that the backup has, and gives their
+offsets to new records. The backup then keeps its old copy of the partition, and begins another. Each copy is one
+*history* of the partition. A history may share its first records with an earlier history; its other records are its
+*later* records. A restore has to keep all records, so it gives each one a *place*, which is its offset in the restored
+partition. The later records move behind the records of all earlier histories:
 
     first history     a b c d e            offsets 0 to 4
     second history    a b c x y            d and e were lost
     places            a b c d e x y
 
-A reader's offset does not say which history it counts. So a reader goes to the first place that it may not have read.
+Here, the second history has `shared_end` 3, `later_from` 3 and `shift` 2.
+
+A *reader* is a group or a queue. Its offset does not say to which history it refers: offset 4 may mean that it has read
+d, or x. So it goes to the first place that it may not have read, and repeats records rather than skipping any. Only a
+stream app's position (`place_position`) is placed by its leader epoch alone, since it must repeat nothing.
+
+A *hole* is a range of offsets that a copy lacks because the cluster could not read them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""A copy's holes: the offsets that it lacks because the cluster could not read them. Pure.
+"""Computes the *holes* of a saved partition: the offsets that it lacks because the cluster could not read them. Pure.
 
-Each backup asks for them again. Records that retention has removed before they were saved make no hole, since nobody
-can ask for them.
+Damage in a log must not keep a backup from saving the records behind it. So the partition's saved files, its *copy*,
+skip the unreadable offsets, and the manifest lists them. Each backup asks for them again, since another replica may
+have repaired them, and a restore names those that remain. Records that retention has removed before they were saved
+make no hole, since nobody can ask for them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,11 @@
-"""The saved jobs' pages, and the copies of records that jobs have in them. Pure.
+"""Encodes a queue's saved jobs, finds the records that they need, and removes the jobs that are erased. Pure.
 
-A queue copies the record of a job that is set aside for long, and then retention deletes the original. So a saved job
-needs either its copy or its record in the backup's files, and erasures must reach the copies too.
+A *page* here is one compressed list of jobs in the manifest (`SavedJobs.pages`), of any length. It is not the
+coordinator's page of 64 offsets.
+
+A queue copies the record of a job that is set aside for long, and retention may then delete the original. So a saved
+job needs either its copy or its record in the backup's files, and pruning has to keep that record. The copies are in
+the manifest, so erasures have to reach the manifest too.
 """
 
 from __future__ import annotations
@@ -77,7 +81,10 @@ def without_erased(saved: SavedJobs, erasures: Sequence[Erasure]) -> SavedJobs:
 
 
 def erase_in_jobs(manifest: Manifest) -> None:
-    """Removes the jobs whose copies are erased. All erasures count each time, since a listing may be older than any."""
+    """Removes from the manifest the jobs whose copies of records are erased.
+
+    All erasures are applied each time, since the jobs may have been listed before any of them.
+    """
     erasures = {topic.topic_id: list(topic.erasures) for topic in manifest.topics}
     for topic in manifest.topics:
         for ancestor in filter(None, (manifest.topic(one.topic_id) for one in topic.ancestors)):

@@ -1,6 +1,15 @@
-"""Reads the copies of a partition that has lost records as one log, with each record once. `histories` says where.
+"""Reads several saved copies of one partition as a single log, with each record once.
 
-A batch is known by its offset, its leader epoch and its append time, which packing, erasures and compaction all keep.
+If a cluster loses records that are saved, the backup keeps the partition's old files and begins a new *copy*. Each copy
+is one *history* of the partition. The copies may share their first records, and then have different records at the same
+offsets. A restore needs them as one log:
+
+1. `compare` finds where each history parts from the earlier ones. Two batches are the same if they have the same
+   offset, leader epoch and append time, which packing, erasures and compaction all keep.
+2. `histories` gives each record its *place*, the offset in the restored partition: later histories go behind earlier
+   ones. `join` returns an object that stands for all copies.
+3. `read_batches` merges the batches by place, and stamps them with it. A batch that its producer has sent again after
+   the loss becomes a blank, and so does a batch of a transaction that was open when the backup ended.
 """
 
 from __future__ import annotations

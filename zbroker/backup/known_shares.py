@@ -1,6 +1,9 @@
-"""Remembers the mount points that backups went to, so that a share which is not in fstab is missed too.
+"""Refuses to begin a new backup below a mount point at which nothing is mounted any more.
 
-Each mount point has an empty file on this machine. Without a writable folder for these files, only fstab is checked.
+If a network share or a USB disk is not mounted, its mount point is an ordinary empty folder. A backup would go to the
+local disk, and nobody would notice. `base.mounts` detects that for the mount points in fstab. For the others, each
+backup leaves an empty file on this machine, named after its mount point. Without a writable folder for these files,
+only fstab is checked.
 """
 
 from __future__ import annotations

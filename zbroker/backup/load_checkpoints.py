@@ -1,7 +1,13 @@
-"""Notes how far the saved checkpoints of `produce --once` count a backup's rows, so that a load need not read the rest.
+"""Records up to which offset the saved checkpoints of loads (`produce --once`) account for the saved rows.
 
-A cut counts all rows. Without a cut, the groups are read first, and count only the rows that were committed by then.
-If a run cannot tell, an earlier run's note stays true, since the saved checkpoints only get newer.
+A load commits its rows and its checkpoint, which is in a group, in one transaction. But a backup may read the groups
+before the records, and so save rows that its saved checkpoint does not *count*. Repeated after a restore, the load
+would store those rows twice, so it searches the restored topic for them. `SavedPartition.counted_end` is the offset
+below which all rows are counted, so that the load has to read only the rest.
+
+If the backup ends at a *cut*, where offsets and records are from one moment (`cut`), all restored rows are counted.
+Without a cut, only the rows that were committed before the groups were read are. If a run cannot tell, the earlier
+`counted_end` stays true, since the saved checkpoints only get newer.
 """
 
 from __future__ import annotations
@@ -27,7 +33,10 @@ from zbroker.shared.topics import GROUPS_TOPIC
 
 
 def with_visible_loads(client: BatchClient, topics: list[SavedTopic]) -> list[SavedTopic]:
-    """Returns the topics of which the user may see all names. A right on the names' common start covers them all."""
+    """Returns the topics for which the user may see the groups of all loads.
+
+    These groups' names begin alike, and a right on that beginning covers them all.
+    """
     try:
         find_topic(client, GROUPS_TOPIC)  # or the questions would create it, or would all go to the audit log
     except ZBrokerError:
@@ -38,7 +47,12 @@ def with_visible_loads(client: BatchClient, topics: list[SavedTopic]) -> list[Sa
 
 
 def note_counted(topics: Iterable[SavedTopic], ends: Ends | None) -> None:
-    """Notes that the groups count the rows below the last stable offsets of `ends`, or for None the saved rows."""
+    """Sets `counted_end` in the partitions of some topics.
+
+    Args:
+        ends: the partitions' ends from before the groups were read. The rows below the last stable offsets are counted.
+            None means that all saved rows are, up to the first transaction that was open at the cut.
+    """
     for topic in topics:
         for copy in topic.partitions:
             if ends is None:
@@ -49,7 +63,11 @@ def note_counted(topics: Iterable[SavedTopic], ends: Ends | None) -> None:
 
 
 def check_resumable(folder: BackupFolder, saved: SavedTopic, begun: messages.Topic) -> None:
-    """Raises if a later backup has uncounted rows where the loads of a topic that was begun before it will not look."""
+    """Raises `InvalidRequest` if an interrupted restore must not continue, because the backup has grown since.
+
+    The topic that was `begun` says in which offsets loads have to search for uncounted rows, and that was fixed when it
+    was created. The newer backup may have uncounted rows outside them, which would be stored twice.
+    """
     for copy in saved.partitions:
         known = (one.stop for one in uncounted_offsets(begun, copy.partition) if copy.counted_end in one)
         first = next(known, copy.counted_end)

@@ -1,7 +1,18 @@
-"""What a backup notes for the case that the cluster loses saved records, and what a restore makes of it.
+"""Keeps track of groups and queues when a cluster loses saved records, and moves them when those are restored.
 
-A run reads groups, queues and erasures before it can notice a loss. So it first notes in each copy what the runs before
-it have found, and drops that note once the copy has proved to be of the present history.
+After an unclean election or a start from a disk image, a partition may lack records that the backup has, and reuse
+their offsets. The backup keeps the partition's saved files as an *old copy*, and begins a new copy. Each copy is one
+*history* of the partition, and the offset at which they begin to differ is their *parting*. A restore joins the copies
+(`joined_copies`), and needs to know how far each *reader*, a group or a queue, had come in each history (`histories`).
+
+But a run of `backup` overwrites the saved readers and erasures before it reads records, and so before it can notice a
+loss. Therefore:
+
+1. At a run's start, `note_last_seen` stores the readers and the erasures of earlier runs in each copy's `last_seen`.
+2. If the run finds a loss, `partition_copier` keeps that `last_seen` with the old copy.
+3. At the run's end, `note_readers` clears `last_seen` in each partition that was read to its end.
+
+A restore calls `join_copies`, which changes the manifest only in memory.
 """
 
 from __future__ import annotations
@@ -68,7 +79,11 @@ def note_last_seen(manifest: Manifest, topic_ids: Collection[str]) -> None:
 
 
 def note_readers(manifest: Manifest, checked: Collection[TopicIdPartition]) -> None:
-    """Ends a run, which has saved the groups and queues, and has `checked` some partitions up to their ends."""
+    """Ends a run: clears `last_seen` in the `checked` partitions, which were read up to their ends.
+
+    After a loss, it also stores each reader's first changed offset as `doubtful`: the reader may have committed it
+    before the loss or after it.
+    """
     with_loss = {topic.topic_id for topic in manifest.topics if any(copy.earlier for copy in topic.partitions)}
     readers = _find_readers(manifest, with_loss)
     for topic in manifest.topics:
@@ -83,7 +98,7 @@ def note_readers(manifest: Manifest, checked: Collection[TopicIdPartition]) -> N
 
 
 def note_partings(folder: BackupFolder, manifest: Manifest) -> None:
-    """Compares each copy with the old copies before it, until it has a record that none of them has."""
+    """Finds where each copy parts from its old copies. It is compared again until it has a record that they lack."""
     folder.make_readable()
     for topic in manifest.topics:
         for copy in (one for one in topic.partitions if one.earlier):

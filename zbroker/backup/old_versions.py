@@ -1,7 +1,9 @@
-"""Finds the records of a copy that a forced compaction removes: those that a later record with their key replaces.
+"""Finds the records in a partition's saved files that a later record with the same key replaces.
 
-A view forces a compaction once it has followed an erasure. A leader may wait half an hour for its time slot, so a
-backup does not wait for the nodes.
+When a view has followed an erasure, the old versions of its rows still contain the erased data, so it forces a
+compaction of its topic. The old versions have to leave the backup too. A leader may wait half an hour for its time
+slot, so a backup does not wait for the nodes, and compacts its own files. `OldVersions` has the form of an erasure's
+`Rule`, so `erased_files` removes these records with the same code as erased ones.
 """
 
 from __future__ import annotations

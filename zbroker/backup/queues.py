@@ -1,4 +1,4 @@
-"""Queues in a backup: their settings, their cursors, and the unfinished jobs before the cursors.
+"""Saves and restores queues: their settings, their cursors, and the unfinished jobs before the cursors.
 
 These are read in that order, and before the records. So a job that the backup does not list is either finished, or is
 at or after a saved cursor and runs after a restore. They are added to the manifest immediately; otherwise all records
@@ -172,6 +172,7 @@ def removed_below(manifest: Manifest, topic: SavedTopic) -> dict[int, int]:
 
 
 def _holds(queue: SavedQueue) -> bool:
+    """Returns whether a queue keeps retention from deleting the records of its unfinished jobs."""
     return queue.settings.get("hold_retention") != "no"
 
 

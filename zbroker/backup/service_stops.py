@@ -1,4 +1,8 @@
-"""The names of stopped services in a backup. They are restored first, so that no such service acts on the records."""
+"""Saves the names of the stopped services, and stops them again in a restored cluster.
+
+A new cluster would run every service in its nodes' files, even one that an operator had stopped on purpose. A restore
+stops these services before it creates any topic, so that none of them acts on the restored records.
+"""
 
 from __future__ import annotations
 

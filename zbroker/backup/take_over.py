@@ -1,7 +1,13 @@
-"""Decides whether a restored cluster may take over its old backup, and which topics no pruning removes then. Pure.
+"""Lets a restored cluster continue in the backup folder of the cluster that it replaces (`--take-over`). Pure.
 
-The old cluster's topics count as deleted, so that erasures in the restored topics reach them. They are also
-*inherited*: the folder may have their only copy, although nobody has deleted them.
+A folder belongs to one cluster, and a backup of any other cluster is refused. The new cluster may take the folder over
+if it has a topic that was restored from it, unless such a restore is unfinished, or lacks an erasure that the backup
+has.
+
+The old cluster's topics then count as deleted, so that erasures in the restored topics reach their files. But `--prune`
+removes deleted topics, and the folder may have the only copy of records that were not restored. So these topics are
+also marked as *inherited*, which protects them from pruning. A topic loses that mark once its restored successor is
+saved and was restored with all its records.
 """
 
 from __future__ import annotations

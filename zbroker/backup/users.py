@@ -1,6 +1,10 @@
-"""Users in a backup: their public keys, password hashes, rights and rates. A backup has no secret key.
+"""Saves and restores users: their public keys, password hashes, rights and rates. A backup has no secret key.
 
-They are restored last. Until then, running devices and apps are kept out of the new cluster, and keep trying.
+Users are restored after the topics. Until then, running devices and apps are kept out of the new cluster, and keep
+trying.
+
+A restore must not let a removed user in again. So without `--users`, users are restored only into another cluster, by a
+restore of all topics, and only if nothing suggests that an earlier restore has added them already.
 """
 
 from __future__ import annotations

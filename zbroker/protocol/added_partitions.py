@@ -1,9 +1,12 @@
-"""Which partitions were added after a group began to read a topic. Pure.
+"""Tells from a committed offset which partitions were added after its group began to read the topic. Pure.
 
-All records of such a partition are new to the group, even if no member was running when they arrived. So the
-coordinator stores the topic's partition count at the group's first commit, and reports it as `first_added`.
+A group that starts at the end of a topic skips what was there before. But all records of a partition that was added
+later are new to it, even if no member was running when they arrived, so it has to read that partition from its start.
+The coordinator therefore stores the topic's partition count at the group's first commit, and reports it as
+`first_added`. If that is 3, the partitions from number 3 on were added.
 
-An offset that was stored before feature level 10 has the count as a *mark* in its metadata.
+The count may instead be a *mark*, a text in the offset's metadata. The plain port writes it, and offsets from before
+feature level 10 have nothing else.
 """
 
 from __future__ import annotations

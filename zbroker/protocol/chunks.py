@@ -1,4 +1,9 @@
-"""What a reader of whole batches makes of a fetch: backups, stream apps and the console. Pure."""
+"""Decodes the batches of a fetch one at a time, for readers such as backups, stream apps and the console. Pure.
+
+These readers often need only a batch's header or bytes, so a `Batch` decodes its records only on request. A server must
+not stall on a batch that a client has made huge, so `decode_slices` decodes it in parts, between which other threads
+can run. `complete_end` tells a reader of a compacted topic where it may stop.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +52,7 @@ class Batch(NamedTuple):
         return _kept(decode_payload_records(*self), self.header.base_offset, first)
 
     def slices(self, first: int) -> Iterator[tuple[list[int], list[PayloadRecord]]]:
-        """The same in parts, for readers of batches that others may have written to do harm."""
+        """Yields what `records` returns in parts of about `SLICE_BYTES`, for batches that cannot be trusted."""
         for base, records in self.decode_slices(_decode_records, first):
             yield _kept(records, base, first)
 
@@ -57,7 +62,7 @@ class Batch(NamedTuple):
             yield list(map(_delta_of, filter(None, rows)))
 
     def decode_slices(self, decode: Callable[[Buffer], T], first: int = 0) -> Iterator[tuple[int, T]]:
-        """Arrays of about `SLICE_BYTES` of records, decoded, each with its first offset. None ends before `first`.
+        """Yields decoded slices of about `SLICE_BYTES`, each with its first offset. May skip those before `first`.
 
         Raises:
             UnsupportedAttribute, InvalidRecord: as `decode_records` does, and for more than `HEADERS_MAX` headers.

@@ -1,4 +1,4 @@
-"""Removes records from a batch for compaction, which is the only reason to encode a batch again.
+"""Decodes a batch's keys and records, and encodes it again without some records, for compaction and erasures.
 
 A compacted batch keeps its stamp, producer, sequence, compression and `base_timestamp`, and the remaining records byte
 for byte, except that a str may become a bin. `max_timestamp` becomes that of the remaining records, and both CRCs are
@@ -41,10 +41,12 @@ CHUNK_RECORDS = 4096
 """Most records that one call decodes or encodes."""
 
 VALUE_CHUNK_RECORDS = 1 << 15
-"""The same where headers stay encoded. Cutting a batch costs as much as decoding it, so usual ones stay whole."""
+"""Most records that one call decodes if their headers stay encoded. Splitting a batch costs as much as decoding it, so
+this is large enough for usual batches to stay whole."""
 
 CHUNK_BYTES = 256 << 10
-"""Most bytes of which one call decodes all headers. A header may have only three."""
+"""The largest piece whose record headers are decoded in one call. A header may take only three bytes, so a larger piece
+could have very many."""
 
 NIL = b"\xc0"
 _MALFORMED = (InvalidBatch, ValueError, msgpack.UnpackException, *DECODE_ERRORS)

@@ -1,7 +1,11 @@
-"""Tells loaded history, and the tombstones of an erasure, from live records. Pure.
+"""Tells live records from old rows that were loaded from a file, and from the tombstones of an erasure. Pure.
 
-A device's late upload is as old as a row of last year's file, so only the writer knows which is which. `zbroker
-produce` says it with an attribute of the batch. A header on each record would make a load a sixth larger.
+Loading last year's file must not look like news: the MQTT server should not deliver its rows as live messages, and a
+node should not take them for a sign that a writer is alive. A record is *loaded history* if `zbroker produce` has
+loaded it when it was more than an hour old.
+
+A device's late upload is just as old, so only the writer knows which is which. It says so with an attribute of the
+batch. A header on each record would make a load a sixth larger.
 """
 
 from __future__ import annotations

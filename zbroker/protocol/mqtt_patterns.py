@@ -1,4 +1,9 @@
-"""Patterns in the filter of a right: the level `%u` stands for the user's name, and `%c` for the client id. Pure."""
+"""Patterns in the filter of a right: the level `%u` stands for the user's name, and `%c` for the client id. Pure.
+
+A user's MQTT rights are topic filters. With a pattern, one filter such as `plant/%u/#` gives each device its own branch
+of topics. A pattern counts only as a whole level. If the name is empty, begins with `$`, or has `/`, `+` or `#`, the
+filter grants nothing, since a client could otherwise widen its rights by its choice of a client id.
+"""
 
 from __future__ import annotations
 

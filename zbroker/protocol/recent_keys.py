@@ -1,7 +1,16 @@
-"""Decides whether only a few senders are to blame for the failed records of a pipeline or a bridge.
+"""Decides whether only a few devices are to blame for the failed records of a pipeline or a bridge. Pure.
 
-It counts keys and not records, so a sender gains no weight by repeating itself. Times are monotonic ms.
-Nodes ask it about records that were set aside, and a bridge about the messages that it has dropped.
+If most records fail, the program may be broken. But one broken device that sends very often has the same effect, and
+needs another remedy. So this module counts record keys and not records. Each key stands for one *sender*, such as a
+device, which gains no weight by repeating itself. A key *fails* from a failed record on, until one of its records is
+processed at least `RECOVERY_MS` after its last failure.
+
+Only a few senders are to blame if there are several keys, and at most half of them fail, both among all remembered keys
+and among the *latest* keys: those that were most recently processed or began to fail. During the first `START_MS`,
+while only few keys are known, the senders are blamed in any case.
+
+Nodes ask this about records that were set aside, and a bridge about the messages that it has dropped. Times are
+monotonic ms.
 """
 
 from __future__ import annotations
@@ -17,7 +26,7 @@ RECOVERY_MS = 10_000
 """A record that is processed this soon after a failure of its key does not clear the key."""
 LATEST_MS = 10_000
 LATEST_MIN = 9
-"""The latest keys are at least those of that time, and at least that many."""
+"""The latest keys are those of the `LATEST_MS` before the last report, or the `LATEST_MIN` newest if that is more."""
 START_MS = 5000
 """For how long after the first key other workers and other senders get to be heard."""
 
@@ -30,7 +39,7 @@ class _State(NamedTuple):
 
 
 class RecentKeys:
-    """One part's most recent keys, from all its workers.
+    """The most recent keys of one pipeline or bridge, from all its workers.
 
     Attributes:
         last_failed: the key of the last record that was itself to blame; empty if there was none.
@@ -64,7 +73,10 @@ class RecentKeys:
             del states[key]
 
     def for_next_program(self) -> RecentKeys:
-        """Returns the good keys, which count until they fail: they may be slower to report than a broken sender."""
+        """Returns the keys to begin with when the program is replaced: only those that do not fail.
+
+        They count until they fail, since good devices may be slower to report than a broken one.
+        """
         keys = RecentKeys()
         keys._states = {key: state for key, state in self._states.items() if not state.fails}
         return keys

@@ -1,7 +1,11 @@
-"""How a restored batch says who wrote it. Pure.
+"""Keeps the id of a batch's original producer through a restore, without keeping that producer active. Pure.
 
-Its `producer_id` is the writer's id with a minus sign. Deduplication, fencing and transactions ignore negative ids, and
-no producer can have or send a negative id. So the writer is visible only to code that asks `writer_of`.
+A restored batch must not take part in deduplication, fencing or transactions, since its producer belongs to the old
+cluster. But a stream app recognizes its own results by their producer id, also after a restore.
+
+So a restored batch has the *writer's* id with a minus sign as its `producer_id`. Deduplication, fencing and
+transactions ignore negative ids, and no producer can have or send one. The writer is visible only to code that asks
+`writer_of`. An id below `FIRST_UNIQUE_ID` could mean another producer in the new cluster, and is dropped instead.
 """
 
 from __future__ import annotations

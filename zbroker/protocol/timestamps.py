@@ -1,4 +1,4 @@
-"""Says which timestamps are believable, and refuses those in another unit than milliseconds since the epoch.
+"""Refuses timestamps that are in another unit than milliseconds since the epoch, and says which ones to trust.
 
 Such mistakes are easy: `time.time()` returns seconds, and sensors and databases often use micro- or nanoseconds. A
 single record of the year 58,000 would mislead every later search by time. Machines with a wrong clock, however, must be
@@ -7,13 +7,16 @@ able to send records. So only timestamps that no clock in milliseconds shows are
 ================ ========================== ============= =======================================================
 unit             of which dates             refused by    why there
 ================ ========================== ============= =======================================================
-seconds          2015 to 2049, which would  clients       of the node's clients one may have a clock that was never
-                 be 17 to 29 January 1970                 set, and that has been running for two weeks
+seconds          2015 to 2049, which would  clients       only a client knows if its own clock was never set, and
+                 be 17 to 29 January 1970                 really shows such a date after running for two weeks
 micro- and       from 1973 on, which would  clients and   there is no such clock
 nanoseconds      be the year 5138 or later  nodes
 ================ ========================== ============= =======================================================
 
 0 and the first days of 1970 are valid.
+
+A valid timestamp may still come from a wrong clock. It is *believable* if it lies between 2015 and a minute from now.
+Code that looks for the newest record, for example, uses that range; no record is refused for lying outside it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""Decides for all readers which errors mean a gap in a log, which offsets the gap has, and how it is described.
+"""Decides which errors of a fetch mean a gap in a log, which offsets the gap has, and how it is described.
 
-A reader only chooses whether to stop at a gap.
+A *gap* is a range of offsets that a reader has to skip to go on: the records were deleted before it got there, or are
+damaged or malformed. Consumers, bridges, backups and other readers share this module, so they skip the same offsets and
+report them in the same words. Each reader only chooses whether to stop at a gap.
 """
 
 from __future__ import annotations
