@@ -1,4 +1,9 @@
-"""Which copies a topic has, as their readers have told their groups, and what an erasure does to them."""
+"""Finds the copies of a topic, and says what an erasure would do to each, before the user confirms it.
+
+A *copy* is what a reader keeps of a topic's records: an SQL table, a mirror, an archive, a view, or an app's state. The
+cluster has no list of them. But each such reader says what it is when it commits its group's offsets, so the offsets of
+all groups are read.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,14 @@
-"""Which views have final rows, and what an erasure does to them. Such a view's topic is the only copy of those rows.
+"""Finds the views that have final rows, so that commands can warn before they delete or erase what those depend on.
 
-This module gathers what a worker would know, and asks the same pure modules: `finality` and `covered_rows`.
+A view cannot compute its final rows again, since their records have expired, so its topic may be their only copy. The
+view's worker knows which rows are final, but it may be stopped. So this module reads what a worker would read, the
+offsets of the view's group and the starts of its inputs, and asks the same pure modules: `finality` and `covered_rows`.
+
+- `find_final_views`: which of some topics or groups cannot be deleted without losing final rows.
+- `find_erased_finals`: which final rows an erasure deletes, and which it leaves although they count erased records.
+- `find_ignoring_views`: which views would not count a new record with an old timestamp.
+- `store_losses`: writes into the views' groups what their inputs have lost, before these are emptied. It is the only
+  function here that changes anything.
 """
 
 from __future__ import annotations

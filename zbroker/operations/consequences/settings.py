@@ -1,4 +1,9 @@
-"""What new settings do to a topic's records, writers, views and queues, and which change is refused."""
+"""Describes what new settings would do to a topic's records, writers, views and queues, before they are applied.
+
+A shorter retention or a switch to compaction deletes records for good, and may stop programs. The command line, `apply`
+and the console show these sentences first. One change is refused here: compaction of a topic whose sampled records lack
+keys, or cannot be read.
+"""
 
 from __future__ import annotations
 

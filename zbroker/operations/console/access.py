@@ -1,4 +1,7 @@
-"""Who is signed in, and with which key.
+"""Keeps track of the browsers that are signed in to the console, and of the key with which each of them acts.
+
+A *visit* is one browser's session. A *personal* console serves only the person who started it, and a *shared* console
+serves several people over HTTPS.
 
 ======== =========================================== ====================================================
 console  a visit begins with                         and acts with

@@ -1,4 +1,8 @@
-"""Everything that a page can change. Each action is one call of a client, and the broker checks the right to it."""
+"""Defines the requests by which a page of the console changes the cluster, one class for each.
+
+Each action uses a client with the signed-in user's key, so the nodes check the rights, and the console needs no rules
+of its own for them. `ACTIONS` has the classes by the last part of their URL.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The console's addresses, and the checks that every request passes.
+"""Routes the console's HTTP requests, and refuses those that another website could have caused.
+
+Any site that is open in the same browser can send requests to the console's port. So each request passes these checks.
+A *visit* is the session of a browser that has signed in.
 
 ================================== ========================================================================
 request                            needs

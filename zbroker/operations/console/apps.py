@@ -1,4 +1,8 @@
-"""Stream apps and views as pages get them. One app that cannot be read does not keep a page from the other apps."""
+"""Describes stream apps and views for the console's pages.
+
+An app is described from its internal topics, which the user may lack the right to read, or which may have invalid
+records. Such an app becomes an `UnreadableApp`, so the page still shows the other apps.
+"""
 
 from __future__ import annotations
 

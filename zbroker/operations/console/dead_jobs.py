@@ -1,4 +1,8 @@
-"""A queue's first dead jobs for its page, with the beginning of their keys and values."""
+"""Lists a queue's first dead jobs for its page in the console, with the beginning of their keys and values.
+
+A job's record is the queue's copy if there is one, and is otherwise fetched from its topic. That can be slow, so the
+list is sent first, and the records follow over several refreshes.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,7 @@ from zbroker.operations.console.reading import Emit, read_one
 
 JOBS_MAX = 100
 READING_S = 1.0
-"""After so long, the other records wait for the next look, so that the counts go on."""
+"""Seconds for which one refresh reads records. The others wait, so that the page's counts of jobs stay current."""
 
 
 async def read_job(client: ConsoleClient, queue: str, topic: str, partition: int, offset: int) -> Record:

@@ -1,4 +1,8 @@
-"""What depends on a topic, by the parts and arrows of the flow. Pure."""
+"""Finds the writers and readers that are affected if a topic is deleted, also through other topics. Pure.
+
+It follows the graph of the page "Flow" (`flow`). Its *parts* are topics and the programs that write or read them, and
+its *arrows* lead in the direction in which records move.
+"""
 
 from __future__ import annotations
 

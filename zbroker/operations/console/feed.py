@@ -1,4 +1,9 @@
-"""The one stream of server-sent events that an open page has.
+"""Sends an open browser page everything that it shows, as one stream of server-sent events.
+
+A `Feed` here is that stream, and not the feed of a view. It runs one coroutine for each *source* of data that the page
+needs, such as the cluster's changes or a topic's records. If a source fails, the page gets a `problem`, and the other
+sources go on. The failed source is tried again, unless the request itself is invalid. *Figures* are sizes, offsets and
+rates, which have to be polled.
 
 ========= ==============================================================================================
 event     data
@@ -69,7 +74,7 @@ FORBIDDEN_RETRY_S = 30.0
 """Each refusal is a line in the node's audit log."""
 APPS_PAUSE_S = {"app": 2.0, "groups": 5.0, "mesh": 30.0, "topics": 60.0}
 GROUPS_EVERY = {"groups": 2, "topics": 8}
-"""The pages that show groups, and with which look at the figures they ask for them again."""
+"""The pages that show groups. Each asks for the groups with every nth poll of the figures."""
 CLIENTS_PAUSE_S = QUEUES_PAUSE_S = 2.0
 SERVICES_PAUSE_S = VIEW_PAUSE_S = 2.0
 ALIVE_PAUSE_S = 3.0

@@ -1,4 +1,9 @@
-"""How records flow: writers, topics, apps, views, bridges, groups and queues, and the arrows between them. Pure.
+"""Builds the graph of the console's page "Flow", which shows how records move through the cluster. Pure.
+
+The graph's *parts* are topics and whatever writes or reads them, and its *arrows* lead in the direction of the records.
+Nobody declares this graph, so it is inferred from what the nodes know (`Facts`). A part's *mark* is the one state that
+the page highlights, such as `stopped` or `behind`. The first mark that is set stays, so the order of the steps in
+`Flow.__init__` is their priority. Only `waiting` replaces another mark.
 
 ========= ====================================================== ==============================================
 part      is known from                                          has stopped if

@@ -1,4 +1,9 @@
-"""Finds out for how long readers have been behind: since the arrival of the first record that they have to finish."""
+"""Finds out for how long readers have been behind, for the console's page "Flow".
+
+A lag in records does not say whether a reader is seconds or days late. The delay is the time since the first record
+that the reader has not finished arrived at its leader. That takes a fetch, so each position is fetched only once, and
+only a few in each poll of the cluster, which is called a *look*.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,12 @@
-"""Gathers the facts of the page "Flow", at no more cost to the nodes than the page "Topics" has.
+"""Polls the cluster for the facts from which `flow` builds the graph of the console's page "Flow".
 
-That page asks for the figures after each pause, for the groups every eighth time, and for the apps once a minute. This
-reader also needs writers, queues and services, so it waits three pauses, and asks for groups, queues and services every
-third time.
+An open page must not burden the nodes, so it is meant to cost no more than the page "Topics". That page polls sizes and
+offsets after each `ClusterView.pause`, the groups every eighth time, and the apps once a minute. This reader also needs
+writers, queues and services. So it waits three such pauses between two polls, or *looks*, and asks for groups, queues
+and services only with every third look.
+
+The *details*, which are queues, apps, services and delays, can hang on a node that is away. They are read in a
+background task, and the page is drawn with the last known details meanwhile.
 """
 
 from __future__ import annotations

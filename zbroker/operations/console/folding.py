@@ -1,7 +1,13 @@
-"""Which parts of the flow share a box, so that 200 devices take the room of one. Pure.
+"""Decides which parts of the page "Flow" are drawn as one box, so that 200 devices take the room of one. Pure.
 
-Parts fold if they are many, of one kind, and connected alike. Neither figures nor marks count, so the boxes stay while
-those change. Topics fold first, and then the parts that are connected to the same boxes.
+A *part* is a topic, or a program that writes or reads topics (`flow`). Parts *fold* into a box if more than
+`UNFOLDED_MAX` of one kind have the same neighbours. Rates and states do not count, so the boxes stay while those
+change.
+
+Each device may have its own writer, topic and group, and then no two topics have the same neighbours. So many parts of
+one kind whose names begin with the same word, such as `oven-1` to `oven-200`, form a *family*, and the writers or
+groups of a family count as one neighbour. Topics fold first, and then the parts that are connected to the same boxes.
+If the picture is still too large, whole kinds of parts are folded.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A record's bytes as text for a page, and back. Pure.
+"""Turns a record's bytes into text for a page of the console, and typed text into bytes. Pure.
+
+A *form* is one way to show the bytes: JSON, text, MessagePack, Protobuf or hex. Any client may have written them, so
+each conversion has limits for size and depth.
 
 The browser never parses a record: it would round large numbers.
 """

@@ -1,4 +1,8 @@
-"""Each node's share of the replicas, and the running moves, as pages get them. Pure: the time is an argument."""
+"""Describes the moves of replicas between nodes for the console: each node's share, and the progress. Pure.
+
+The cluster reports only how many bytes are left. So the progress and the remaining time are estimated from successive
+polls, or *looks*. The time is an argument, in seconds.
+"""
 
 from __future__ import annotations
 

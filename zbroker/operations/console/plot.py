@@ -1,8 +1,17 @@
-"""A numeric field over time, a line for each key, in bounded memory. Pure. Times are ms since the epoch.
+"""Computes the console's plot of a numeric field over time, with a line for each key, in bounded memory. Pure.
 
-Time is cut into buckets, about one for each pixel. Of a bucket only the lowest and the highest record are kept, with
-their exact times, so a line looks as it would with all records. Buckets are merged as an open period grows.
-The latest results of windows are also kept one by one, so that a correction can replace its earlier version.
+A topic may have millions of records in the period. So time is cut into *buckets*, about one for each pixel. Of a bucket
+only the lowest and the highest record are kept, with their exact times, so a line looks as it would with all records.
+The period `all` is *open*: it grows with the records, and its buckets are merged as it does. Times are ms since the
+epoch.
+
+A record with a *row id*, such as a window's result, can be replaced by a later version. A bucket cannot take a point
+back, so the last `ROWS_MAX` such points are also kept one by one, and a line with a replaced point is redrawn from
+them. Older points become final.
+
+In an app's table, a key's first updates may be *plain*, without a row id, and are replaced only if a table record with
+that key follows (`formats.row_versions`). They are kept under a *provisional* id, made of their partition and offset,
+until such a record says which row they belong to.
 """
 
 from __future__ import annotations

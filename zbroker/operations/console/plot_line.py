@@ -1,4 +1,9 @@
-"""One line of a plot, as buckets of time. Pure."""
+"""Stores one line of the console's plot as buckets of time, each with only its lowest and its highest point. Pure.
+
+A bucket's index is its time divided by the plot's bucket width. A point cannot be taken out of a bucket again, but a
+correction may replace a window's result. So once a line has such points, it also keeps them singly in `rows`, and all
+other points in a second line, `final`. `redraw` rebuilds the buckets from these two.
+"""
 
 from __future__ import annotations
 

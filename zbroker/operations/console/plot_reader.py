@@ -1,4 +1,8 @@
-"""The fetches behind a plot: its period once, and then each new record."""
+"""Fetches the records for a plot in the console, and sends the page what has changed in it.
+
+It first samples the newest records to find the fields that can be plotted. Then it reads the plot's period once, and
+follows new records if the period has not ended. `plot` does the computing.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,10 @@ SAMPLE_AGAIN_S = 2.0
 
 
 class PlotReader:
-    """Sends a page the events `choices` and `plot`. A `Plot` is only touched `aside`."""
+    """Sends a page the events `choices` and `plot`.
+
+    The `Plot` is changed only through `aside`, which runs one function at a time on a thread, so it needs no lock.
+    """
 
     def __init__(self, client: ConsoleClient, topic: Topic, query: Query, partitions: list[int], emit: Emit) -> None:
         self._client, self._topic, self._query, self._partitions, self._emit = client, topic, query, partitions, emit

@@ -1,6 +1,11 @@
-"""What only two looks at the cluster can tell: where topics ended a while ago, and how fast each client writes.
+"""Compares successive polls of the cluster, to tell where topics ended a while ago and how fast clients write. Pure.
 
-Pure: the time is an argument, in seconds.
+One poll is a *look*. A busy reader always has some lag, so the console calls it *behind* only if it has not reached the
+end that its partition had `BEHIND_S` ago. `EndHistory` remembers those ends. A view with `--every` waits on purpose, so
+that *pause* is added to its time. Nodes only count each client's records, and `WriterMeter` turns the counts into
+rates.
+
+The time is an argument, in seconds.
 """
 
 from __future__ import annotations

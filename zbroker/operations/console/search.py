@@ -1,4 +1,4 @@
-"""Which offsets have to be read for a page of records. Pure.
+"""Decides which offsets to fetch for one page of results, when the console lists or searches a topic. Pure.
 
 A page is one range of offsets in each partition, with all matching records of these ranges. The next page begins where
 the ranges end, so pages have neither gaps nor repeats. Partitions are merged by time, and each keeps its own order.

@@ -1,6 +1,7 @@
-"""Which new records a page gets. Pure.
+"""Collects the new records for the console's live view of a topic, between two updates of the page. Pure.
 
-A page gets about `ROWS_MAX` rows a second at most. Of a burst it gets the newest, and the number of the others.
+A topic may get far more records than a browser can show. So a page gets about `ROWS_MAX` rows a second at most. Of a
+burst it gets the newest records, and the number of the others.
 """
 
 from __future__ import annotations

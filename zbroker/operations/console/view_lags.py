@@ -1,7 +1,11 @@
-"""Leaves out the lags that views' commits cannot tell. Pure.
+"""Hides the lag of a view in the console if that lag probably comes only from the view's rare commits. Pure.
 
-A view follows each record at once, but commits only every `COMMIT_S`, since a commit writes to disk. So the records
-behind its offsets are probably done, unless some of them have waited for longer than a commit takes to come.
+A view processes each record at once, but commits only every `COMMIT_S`, since a commit writes to disk. So a healthy
+view would nearly always show a lag. If all records behind its offsets have arrived within the last `BEHIND_S`, plus the
+view's `--every`, they are probably done. The page then shows that time as the most by which the view is behind, and no
+lag. If any record is older, the lag is shown.
+
+To tell, the caller asks the leaders where the partitions ended that long ago (`ends_needed`).
 """
 
 from __future__ import annotations

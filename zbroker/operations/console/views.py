@@ -1,6 +1,12 @@
-"""The cluster as pages get it. Pure: the time is an argument, in seconds.
+"""Builds the data about nodes, topics and groups that the console sends to a browser page. Pure.
 
-Two sources are joined. Nodes push who leads what, at once. Sizes and offsets are asked for every few seconds.
+The "views" here are what one open page knows (`ClusterView`, `GroupsView`), and not SQL views. The time is an argument,
+in seconds.
+
+A page should show a fail-over at once, but sizes and offsets cost a request to every node. So there are two sources.
+Nodes push each change of the nodes, leaders and replicas (`on_change`). The *figures*, which are sizes, offsets and
+findings, are polled every few seconds (`on_figures`); one such poll is a *look*. `ClusterView` joins the newest leaders
+with the figures of the last look. Rates come from the difference between two looks.
 """
 
 from __future__ import annotations
@@ -33,6 +39,7 @@ from zbroker.shared.topics import is_internal
 from zbroker.streams.topology import is_app_topic
 
 RATE_SPAN_S_MIN, RATE_SPAN_S_MAX = 0.9, 30
+"""How old the look may be from which a rate is measured. A shorter span is noisy, and a longer one is out of date."""
 CATCH_UP_SAMPLES = 6
 """A group's rate is taken over so many looks, because members commit only now and then."""
 
@@ -55,9 +62,11 @@ def _integers_as_text(value: Any) -> Any:
 
 
 class RateMeter:
-    """Partitions' rates from their high watermarks, for all pages of a visit.
+    """Measures each partition's records a second from the growth of its high watermark between two looks.
 
-    A leader's own rate is used only for the first look: it lags by seconds, and begins at zero after a fail-over.
+    All pages of one signed-in browser (a *visit*, see `access`) share a meter, so a newly opened page has rates at
+    once. The rate that a leader reports is used only while there is no earlier look of a suitable age: it lags by
+    seconds, and begins at zero after a fail-over.
     """
 
     def __init__(self) -> None:
@@ -65,7 +74,7 @@ class RateMeter:
         self.ends = EndHistory()
 
     def measure(self, found: ClusterOverview, now: float) -> dict[tuple[str, int], PartitionDescription]:
-        """All partitions with their rates, by topic id and number."""
+        """Records a look, and returns all partitions with their rates, by topic id and number."""
         logs = {(topic.id, part.partition): part for topic in found.topics for part in topic.partitions}
         usable = (look for look in reversed(self._looks) if RATE_SPAN_S_MIN <= now - look[0] <= RATE_SPAN_S_MAX)
         then, before = next(usable, (now, {}))
@@ -161,7 +170,11 @@ def is_bookkeeping(topic: str) -> bool:
 
 
 def _controller(name: str | None, nodes: list[dict[str, Any]]) -> str | None:
-    """None without a majority. The metadata may be from before that was lost."""
+    """Returns the controller to show, or None if the cluster seems to have lost its majority.
+
+    The metadata may be from before that loss, and still name a controller. The name is shown if that node itself
+    answers, or else if a majority of the voters answer.
+    """
     answers = {node["name"]: node["alive"] and not node["silent"] for node in nodes if node["voter"]}
     return name if answers.get(name) or 2 * sum(answers.values()) > len(answers) else None
 
@@ -194,9 +207,15 @@ def _indented(schema: TopicSchema) -> str:
 
 
 def edition_of(erasures: int, erasing: Sequence[str], settings: Mapping[str, str | int]) -> int:
-    """Returns a number that grows whenever a topic's records have to be read again, because some are erased.
+    """Returns a topic's *edition*, a number that grows whenever a page has to read the topic's records again.
 
-    A compacted topic serves the earlier versions of a view's rows until its nodes have finished, so that counts too.
+    A browser compares it with the edition at which it has read its records, so that it does not keep showing erased
+    ones. Each erasure adds 2. A compacted topic serves the earlier versions of a view's rows until its nodes have
+    finished the erasure, so its edition is 1 lower until then, and the page reads once more at the end.
+
+    Args:
+        erasures: how many erasures the topic has.
+        erasing: the nodes that have not finished them.
     """
     return 2 * erasures - (bool(erasing) and settings.get("cleanup") != "delete")
 
@@ -229,7 +248,11 @@ class GroupsView:
     def describe(
         self, groups: Sequence[GroupDescription], name: str, topics: Iterable[TopicDescription] = ()
     ) -> list[dict[str, Any]]:
-        """Takes a look at the groups. Returns them with their pace, and the one that is named with its details."""
+        """Records a look at the groups, and returns their data. Only the group `name` has its members and offsets.
+
+        A group's `pace` is its rate, and the seconds that it needs to catch up. `counts_erased` says that its lag may
+        include erased records.
+        """
         self._samples.append({group.name: group for group in groups})
         erased = {(topic.name, part.partition): part.erased_below for topic in topics for part in topic.partitions}
         return [self._describe(group, group.name == name, erased) for group in groups]

@@ -1,4 +1,9 @@
-"""Shows how two versions of a file differ, without the parts that may be secret."""
+"""Shows how two versions of a file differ, without the parts that may be secret.
+
+A deployment shows this before it replaces a file that somebody has edited. The output may end up in logs, and the files
+may have passwords. So lines are cut off where a secret could begin, such as at a quote or a URL, and `…` takes the
+place of the rest. Hiding too much is preferred to showing a secret.
+"""
 
 from __future__ import annotations
 

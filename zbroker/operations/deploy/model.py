@@ -73,7 +73,11 @@ class Release(msgspec.Struct, frozen=True):
 
 
 class Record(msgspec.Struct, frozen=True):
-    """What a machine remembers about one node's deployments."""
+    """What a machine remembers about one node's deployments.
+
+    `current` is the release that the node was last switched to, and `previous` is the one to which a rollback returns.
+    A *switch* installs a release's files, and restarts or reloads the node.
+    """
 
     current: Release | None = None
     previous: Release | None = None

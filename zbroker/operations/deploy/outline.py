@@ -1,4 +1,12 @@
-"""What a node's files mean for a deployment: its settings, its key, and the files and extras of its services."""
+"""Reads a node's files into an *outline*: the facts about its configuration that a deployment decides by.
+
+`plan` compares the outlines of the old and the new files to learn whether the node has to restart, and which of its
+services have changed. The outline also says which of zbroker's optional *extras* pip has to install.
+
+The files are written to a temporary folder, and loaded by the node's own code, so invalid files are refused before any
+machine gets them. Nobody declares which files and extras a service needs. They are guessed from the names and words in
+its command and its program, and in doubt a file counts.
+"""
 
 from __future__ import annotations
 

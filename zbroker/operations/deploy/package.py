@@ -1,4 +1,9 @@
-"""The package that the machines get, and the environment that it needs. Each machine resolves the dependencies."""
+"""Finds or builds the wheel of zbroker that a deployment installs, and names the virtual environment for it.
+
+Each machine runs pip itself, since its processor and its Python may differ from this computer's. With a folder of
+wheels, it needs no internet. An environment's path is a hash of zbroker's code, the extras, the requirements and those
+wheels. So a change gets a new environment beside the running one, which stays for a rollback.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,20 @@
-"""Decides what a deployment does to each node, what it asks, and what it refuses. There is no I/O here."""
+"""Decides what `zbroker cluster deploy` does to each node, what it asks first, and what it refuses. Pure.
+
+A *release* is the files, the systemd unit and the virtual environment of one node. An *outline* is the meaning of its
+files (`outline`). For each node, the wanted release is compared both with what the machine's *record* says was deployed
+and with the files that are there now, since the running processes may have read either.
+
+- A node restarts only for what it reads at its start (`_restart_reason`), or with another node of its machine.
+  Otherwise it reloads, and only the changed services restart.
+- The nodes are *switched* to their releases in *rounds*, one machine at a time, so that the cluster stays available.
+  All nodes that are down form the first round.
+- A changed app is first stopped on all nodes, so that two versions of it never process records together. An app that is
+  scheduled on a single node is exempt.
+- What would lose a manual edit, a secret, a service or a node becomes a question. What would break the cluster is
+  refused, such as another data folder, a downgrade, or a key that skips a step of its rotation.
+
+A switch is *unconfirmed* until the node has been seen to work, and the next deployment repeats it.
+"""
 
 from __future__ import annotations
 
@@ -335,7 +351,11 @@ def _public_keys(key: KeyFile | None) -> tuple[str, ...]:
 
 
 def _may_follow(old: KeyFile | None, new: KeyFile | None) -> bool:
-    """Returns whether a key is at most one step of a rotation from another key. A retirement cannot be undone."""
+    """Returns whether a key file is at most one step of a key rotation from another.
+
+    As (previous, served, next), a rotation from key A to key B has the states (-, A, -), (-, A, B), (A, B, -) and (-,
+    B, -). Each step can be undone except the last, which retires A.
+    """
     previous, served, upcoming = _public_keys(old)
     wanted = _public_keys(new)
     if upcoming:

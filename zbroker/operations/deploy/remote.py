@@ -1,8 +1,16 @@
-"""The script that runs as root on a machine, for the length of one ssh session.
+"""Does the work of `zbroker cluster deploy` on one machine, as root, for the length of one ssh session.
 
-It reads requests as lines of JSON. Each request is safe to repeat, and is completed even if the connection breaks.
-An empty line only shows that the other end is still there.
-It uses only the standard library. Services control what is in a node's folder, so root never opens a path in there.
+`ssh.Session` sends this file's source to the machine's Python, where zbroker may not be installed, so it uses only the
+standard library. Each request is a line of JSON with the name of a function in this file and its arguments. Each is
+safe to repeat, and is completed even if the connection breaks. An empty line only shows that the other end is still
+there.
+
+A *release* is a node's files, its systemd unit and its virtual environment. Files are first *staged*, which stores them
+under their hashes in `CONTENTS`. `switch` later puts them into the node's folder, and restarts or reloads the node. The
+node's *record* in `STATE` has its current and its previous release (`model.Record`).
+
+Services can put links into a node's folder, and root must not be led elsewhere by them. So root never opens a path in
+there, and leaves that to a process of the nodes' user (`_as_user`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Finds the deployed files that pip reads for `requirements.txt`."""
+"""Finds the deployed files that pip reads for `requirements.txt`.
+
+A node gets a new virtual environment whenever its requirements change. Hashing `requirements.txt` alone would miss an
+edit of a list that it includes, or of a local package that it names.
+"""
 
 from __future__ import annotations
 

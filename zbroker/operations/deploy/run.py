@@ -1,4 +1,10 @@
-"""One run of `zbroker cluster deploy`, from the connections to the last message."""
+"""Runs `zbroker cluster deploy`, which makes a cluster's machines match a folder on this computer.
+
+It reads the folder, connects to the machines by ssh and locks them, and looks at what they have (`survey`). It then
+makes a plan (`plan`), shows it, and asks about its risks. Up to here no node is changed, and a dry run ends. `rollout`
+carries the plan out, and the cluster's remaining findings are reported. A rollback takes the same steps, with each
+node's previous files and packages in place of the folder's.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Looks at the machines, and pairs what each node has with the release that it is to get."""
+"""Reads what each machine has installed, and pairs it with what its node is to get, as the input of `plan`.
+
+A *release* is a node's files, its systemd unit and its virtual environment. A deployment takes the wanted releases from
+the folder. A rollback takes them from the *record* that each machine keeps of its node's current and previous release.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""Decides how long a deployment watches changed apps and bridges at their work. The nodes' findings judge them."""
+"""Decides for how long a deployment watches changed apps and bridges process records, before it reports success.
+
+A broken app may keep running and set every record aside, so a running process proves little. The nodes report that as a
+finding, but only after some records have failed, and `rollout` fails the deployment on such a finding. This module only
+says how long to wait for one:
+
+- `DOUBT_S` if more than a tenth of some stage's records have failed since the app was restarted.
+- Otherwise `QUIET_S` if a stage has had no record yet, or if there are no counts, as for a bridge.
+- Otherwise no longer, since every stage has been seen to work.
+"""
 
 from __future__ import annotations
 

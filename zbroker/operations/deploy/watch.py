@@ -1,4 +1,12 @@
-"""Judges by the cluster's state whether nodes may be switched, and whether they work afterwards."""
+"""Judges from the cluster's state whether a deployment may restart nodes, and whether they work afterwards.
+
+To *switch* a node is to give it its new files, and to restart or reload it. Each `Step` is the switch of one node. A
+*copy* of a service is its instance on one node.
+
+A deployment is often meant to repair something, so it must not fail for problems that were there already. The state
+`now` is therefore compared with the state `before` the deployment, and only new findings count. The switched nodes have
+to be in sync, and the services that were restarted have to run for `STEADY_S`.
+"""
 
 from __future__ import annotations
 
