@@ -1,9 +1,16 @@
-"""The consumer groups of `--group`.
+"""Manages the consumer groups with which `zbroker notify --topic --group NAME` remembers which records it has sent.
 
-Each URL has a group of its own, so that its records can go to a copy that reaches it, whatever other URLs a copy has.
-The named group follows the slowest URL, and a URL without offsets starts there. The copies are members of the named
-group, so it can be reset only while no copy runs. The group `NAME.followed` has the offsets that the copies last gave
-the named group. A difference between the two groups is therefore a reset, from which all URLs continue.
+Several processes of the command, its *copies*, may run at once, each with its own URLs to send to. With one group for
+all, a URL that fails would hold up the others, and its records could not go to another copy that reaches it. So there
+are three kinds of groups:
+
+- `NAME.ID`, one for each URL. Its members read the records, and commit what that URL has taken.
+- `NAME`, the *named* group, which is the one that the user sees and resets. It follows the slowest URL, and a URL
+  without offsets starts there. The copies are its members, so it can be reset only while no copy runs.
+- `NAME.followed`, with the offsets that the copies last gave the named group. If the two differ at a start, somebody
+  has reset the named group, and the URLs' groups are moved accordingly.
+
+If the user has no right to these further groups, all URLs share the named group.
 """
 
 from __future__ import annotations

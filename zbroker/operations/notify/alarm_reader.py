@@ -1,4 +1,13 @@
-"""The thread that reads the topics of `--topic` for one URL."""
+"""Reads the topics of `zbroker notify --topic` for one URL, and commits only the records that were delivered.
+
+Each record is an alarm that somebody must hear of, so after a crash it is rather sent twice than not at all. The
+reader's thread hands the records to the URL's `Sender`, and counts them. A *checkpoint* here is such a count together
+with the consumer's positions at that moment. It is committed once the sender has delivered that many records. Records
+that were deleted or cannot be read are replaced by a notice, which is sent like a record.
+
+A *copy* is one process of the command. If a URL keeps failing and the group has another copy, this reader leaves the
+group for a while, so that the other copy can try.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,11 @@
-"""Where a URL starts in a partition of `--topic` for which its group has no offset.
+"""Decides where `zbroker notify --topic` starts to read a partition in which a URL's group has no offset.
 
-The table has one *start* for each topic: when a copy first ran with the option. Only records that the partition's
-leader is sure to have had by then are skipped. In doubt, a record is sent.
+Starting at the beginning would send years of old alarms. Starting at the end would lose the alarms that came while the
+topic could not be read yet, for example for lack of a right. So the table that the command's processes, its *copies*,
+share has one *start* for each topic: the time at which a copy first ran with that `--topic`.
+
+The offset of the group that `--group` names is used if there is one. Otherwise only the records that the partition's
+leader is sure to have had at the start are skipped. In doubt, a record is sent.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The thread of `--heartbeat`: a GET each minute while all is well, for a dead man's switch."""
+"""Calls the URL of `zbroker notify --heartbeat` each minute while all is well, for a dead man's switch.
+
+If the whole site loses power or its network, the command cannot report that. An outside service then misses the calls,
+and raises the alarm.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Decides when a message is sent. Pure; times are monotonic seconds."""
+"""Decides when `zbroker notify` may send the next message to a URL. Pure; times are monotonic seconds.
+
+A storm of problems must not flood people, or run into a service's rate limit. So *news*, whatever has yet to be sent,
+first waits briefly for related news. `BURST` messages may then follow each other at once, and after them one in each
+interval, as with a token bucket. After a failed delivery, the pause doubles up to `RETRY_MAX_S`. Nothing is dropped:
+whatever has to wait joins the next message.
+
+A *copy* is one of several processes of the command that run at once.
+"""
 
 from __future__ import annotations
 

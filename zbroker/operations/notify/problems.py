@@ -2,6 +2,9 @@
 
 Each look at the cluster, a topic or a URL gives an `Observation`. It has the problems that were seen, and also says
 which problems could have been seen. So a problem that cannot be checked during an outage is not taken for solved.
+
+A problem that an observation could have seen is *covered* by it. A *copy* is one of several processes of the command
+that run at once, and the *ledger* is their shared list of what each URL was last told (`tracker`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Runs `zbroker notify`: starts the threads, and probes the cluster for them."""
+"""Runs one process, or *copy*, of `zbroker notify`, which sends the cluster's problems and alarm records to people.
+
+Each URL to send to and each reader of topics has a thread. The main thread *probes* every few seconds: it asks the
+cluster for its findings, combines them with what the readers have seen into one `Observation`, and gives that to each
+URL's `Sender`. A URL that fails is itself a problem, which the other URLs are told of.
+"""
 
 from __future__ import annotations
 

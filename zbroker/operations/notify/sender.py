@@ -1,4 +1,14 @@
-"""The thread of one URL. It alone waits for that service, so a slow service holds up no other."""
+"""Sends the problems and the alarm records of `zbroker notify` to one URL, such as a mail address or a chat.
+
+Each URL has its own thread, so a slow service holds up no other. `ProblemTracker` says which problems the URL has yet
+to hear of, `RecordDigest` has the waiting records, and a `Pacer` for each of the two says when to send.
+
+Several processes of the command, its *copies*, may see the same problem. So they share the URL's *ledger*, which has
+the last message about each problem, in a table in the cluster. A copy takes the ledger's lock, reads the ledger, sends
+what is still new, and writes the ledger. If the table cannot be used, it sends all the same, since a second message is
+better than none. While the cluster does not answer, problems wait until that has lasted long enough to be reported as
+an outage, since it may be only an election.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,15 @@
-"""Keeps the ledger of one URL in a table of the cluster, where all copies of the command find it.
+"""Stores what the processes of `zbroker notify`, its *copies*, share with each other, in a table in the cluster.
 
-A copy takes the URL's lock, reads the ledger, tells what is still news, and writes the ledger. So no copy has to be
-elected, and a copy that cannot reach the service leaves the message to the others.
+Several copies may run, so that a failed machine is reported too, but people should hear of each problem only once. So
+the table has a row with each URL's *ledger*: the last message about each problem (`tracker`). A copy takes the URL's
+lock, reads the ledger, sends what is still new, and writes the ledger. No copy has to be elected, and a copy that
+cannot reach the URL leaves the message to the others.
 
-The table also has a row with the saved silences of each `--silent` option. It needs no lock: any copy's count will do.
-A row for each `--group` has the starts of its topics.
+Two further kinds of rows outlast a restart:
+
+- For each `--silent` option, for how long each key has been silent (`silence`). It needs no lock, since any copy's
+  count will do.
+- For each `--group`, the time from which each topic's records are to be sent (`alarm_starts`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Decides which keys of a topic have stopped writing. Pure.
+"""Decides which keys of a topic have stopped writing, for `zbroker notify --silent`. Pure.
+
+A key usually stands for a device. It is *silent* once it has had no record for the option's *limit*. A *copy* is one of
+several processes of the command that run at once, and a *run* lasts from a copy's start to its end.
 
 Silence is measured on a clock that runs only while the topic can be read, so an outage of the cluster silences no key.
 A key from before the start gets the whole limit, since the age of its record includes any outage. Timestamps count only

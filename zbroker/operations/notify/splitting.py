@@ -1,4 +1,9 @@
-"""Decides how much goes into a message, and what is tried after a service has refused it. Pure."""
+"""Decides how much goes into a message, and what is tried after a service has refused it. Pure.
+
+A mail or chat service may refuse a message for its size or for one item's content, and that must not block all later
+messages. So the number of items is halved until the service takes the message. A single item is then shortened, and at
+last replaced by its *stand-in*, a text without any key or value.
+"""
 
 from __future__ import annotations
 

@@ -1,17 +1,26 @@
-"""Decides what one URL has yet to hear. Pure.
+"""Decides which problems `zbroker notify` has yet to report to one URL, and when. Pure.
 
-There is no queue of messages. The tracker compares the problems with the *ledger*, which has the last report of
-each problem to the URL. The difference is the next message. The ledger changes only once a message is delivered, so a
-failed delivery needs no handling here. Copies of the command share the ledger, so each learns of the others' reports.
+People should hear once that a problem has begun, and once that it has ended, but not of every short hiccup. So a
+problem is reported only after it has been present for `after_s` in all, and its end only after it has been absent for
+as long without a break. A silent key has waited for its own limit already, and is reported at once. While an
+observation does not *cover* a problem, which means that it could not have seen it, neither time counts.
 
-A *consequence* is named in the message about its cause, and never enters the ledger. Its time counts only while its
-cause is not news itself, so a consequence that outlasts its cause becomes a problem of its own.
+There is no queue of messages. The tracker compares the problems with the *ledger*, which has the last report of each
+problem to the URL. The difference is the *news*, which makes the next message. A report enters the ledger only once it
+is delivered, so a failed delivery needs no handling here. Several processes of the command, its *copies*, may run at
+once. They share the ledger (`merge`), in which the entry with the higher serial number wins.
 
-Copies may have different options, so a copy cannot end a topic's problem just because it does not watch the topic.
-While such a problem is open, the copies that watch the topic keep renewing an entry named by `watch_id`. If none does,
-the option was removed. The entry is never open, so nothing is sent for it.
+A *consequence* is a problem that another one explains, such as a partition without a leader on a node that is down. It
+is named in the message about its cause, and gets no entry in the ledger. Its time counts only while its cause is not
+news itself, so a consequence that outlasts its cause becomes a problem of its own.
 
-A copy that has a problem of `LOCAL_CODES` renews a similar entry at each merge, so that no other copy ends it.
+Copies also use the ledger for two signals. These entries are never open, so nothing is sent for them:
+
+- Copies may have different options, so a copy cannot end a topic's problem just because it does not watch the topic.
+  While such a problem is open, the copies that watch the topic keep renewing an entry named by `watch_id`. If none
+  does, the option was removed.
+- A problem of `LOCAL_CODES`, such as an unreachable node, may exist for only one copy. That copy renews an entry at
+  each merge, so that no other copy ends the problem.
 """
 
 from __future__ import annotations

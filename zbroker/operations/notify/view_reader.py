@@ -1,4 +1,7 @@
-"""The thread that reads a view for `--view`. Every copy of the command reads all rows."""
+"""Reads all rows of a view again and again for `zbroker notify --view`, and checks whether they are up to date.
+
+One such reading is a *look*, which `view_rows` turns into problems. Each process of the command reads all rows.
+"""
 
 from __future__ import annotations
 

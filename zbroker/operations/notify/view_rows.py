@@ -1,7 +1,10 @@
-"""Turns the rows of a view into problems. Pure.
+"""Turns the rows of a view into problems, for `zbroker notify --view`. Pure.
 
-A row's key says which problem it is, so new values are no news. Rows that may be outdated neither begin nor end a
-problem.
+The view's SQL selects what is wrong, such as the freezers that are too warm. Each row is a problem for as long as it
+exists. Its key says which problem it is, so new values cause no new message. That is why a view with *numbered* rows is
+refused: their keys are only positions in the result, and do not stay with their rows.
+
+If the view, or a view that it reads, is not up to date, its rows neither begin nor end a problem.
 """
 
 from __future__ import annotations
