@@ -6,6 +6,8 @@ To *switch* a node is to give it its new files, and to restart or reload it. Eac
 A deployment is often meant to repair something, so it must not fail for problems that were there already. The state
 `now` is therefore compared with the state `before` the deployment, and only new findings count. The switched nodes have
 to be in sync, and the services that were restarted have to run for `STEADY_S`.
+
+An app's older finding counts too, if records have failed in its new workers (`failing_parts`).
 """
 
 from __future__ import annotations
