@@ -1,7 +1,8 @@
 """Backups: a client that saves a running cluster's records in a folder, and restores them into a new cluster.
 
 In this package, a *copy* is the saved files of one partition (`SavedPartition`), and a *run* is one execution of
-`backup` or `restore`. To *prune* is to remove from the backup what the cluster has deleted, which only `--prune` does.
+`backup` or `restore`. To *prune* is to remove from the backup what the cluster has deleted, which `--prune` does.
+Erased records and the outdated state of apps are removed without it.
 
 `backup_job`       `backup`: which topics and offsets to save
 `partition_copier` saves one partition, or adds what is new
@@ -18,6 +19,11 @@ In this package, a *copy* is the saved files of one partition (`SavedPartition`)
 `queues`           saves and restores queues with their unfinished jobs
 `users`            saves and restores users
 `service_stops`    saves and restores the names of stopped services
+`later_erasures`   finds the erasures that were made since the backup, so that a restore applies them too
+`load_checkpoints` records which saved rows the checkpoints of `produce --once` account for
+`topic_choice`     which saved topics a restore takes; `celery_topics` which of the cluster's it may replace
+`take_over`        lets a restored cluster continue in the folder of the cluster that it replaces
+`known_shares`     refuses a new backup on a share that is no longer mounted
 `backup_folder`    the folder on disk, which is whole after a crash at any moment
 `manifest`         the file in it that lists all others
 `parallel`         runs jobs for several partitions side by side

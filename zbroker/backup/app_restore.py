@@ -7,9 +7,9 @@ saved commit does not know of. The task would compute these again, and the topic
 So the registry and the commit logs get the ids of the restored topics. Each task takes a new producer id, as at its
 first start, and keeps the old id only to recognize its earlier results.
 
-A task commits its results first and sends them afterwards, so a commit has a list of the batches that are not known to
-be delivered (`OutputProgress.queue`, which is no queue of jobs). Their producer id, epoch and sequence show which of
-them the saved output topic has. Each batch of results is in one of three situations:
+With `exactly_once`, a task commits its results first and sends them afterwards. So a commit has a list of the batches
+that are not known to be delivered (`OutputProgress.queue`, which is no queue of jobs). Their producer id, epoch and
+sequence show which of them the saved output topic has. Each batch of results is in one of three situations:
 
 - The last saved commit lists it, and the topic has it. It is taken off the list, so it is not sent again.
 - The commit lists it, and the topic lacks it. It stays on the list, and the task sends it.
@@ -248,9 +248,9 @@ class AppRestore:
     def _whole_table_of(self, commit_log: str) -> str:
         """Returns the saved id of the topic that a pipeline's `.to_table()` writes, if it is restored with all rows.
 
-        Returns "" if the topic may lack rows that the saved state counts as written. That is possible if a result is
-        left out, since compaction may have removed its row's earlier version. It is also possible if an earlier restore
-        has completed the topic, since that may have used an older backup.
+        Returns "" if there is no such topic, or if it may lack rows that the saved state counts as written. That is
+        possible if a result is left out, since compaction may have removed its row's earlier version. It is also
+        possible if an earlier restore has completed the topic, since that may have used an older backup.
         """
         entries = (entry for registry in self._registries.values() for entry in registry.values())
         table_id = next(entry.table_id for entry in entries if commit_log in entry.topics)

@@ -1,15 +1,15 @@
 """Removes from a backup the records that compaction has removed in the cluster, by copying the partition again.
 
-A backup only appends to a partition's saved files, its *copy*. So the copy of a compacted topic keeps replaced values
-and deleted keys, and grows without limit. `--prune` therefore replaces it.
+A backup normally just appends to a partition's saved files, its *copy*. So the copy of a compacted topic keeps replaced
+values and deleted keys, and grows without limit. `--prune` therefore replaces it.
 
 To see whether that is needed, the saved offsets are compared with the cluster's. `compacted_below` cannot tell, since
-it moves before a compaction removes anything, and also if it removes nothing. The old copy goes only once the new one
-is on disk, and has been checked for each key's last value: a value that the cluster has lost must not vanish from the
-backup too.
+it moves before a compaction removes anything, and also if it removes nothing. The previous copy goes only once the new
+one is on disk, and has been checked for each key's last value: a value that the cluster has lost must not vanish from
+the backup too.
 
-The cluster keeps running meanwhile. If its normal work gets in the way, the old copy stays until the next run, and that
-is not reported as a problem.
+The cluster keeps running meanwhile. If its normal work gets in the way, the previous copy stays until the next
+`--prune`, and that is not reported as a problem.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Leaves the transactions that were open during a backup out of a restore, and words the notes about that. Pure.
 
-A backup ends each partition at a *cut*, a moment when no transaction was being committed (`cut`). A transaction that
-was open then may have only some of its records in the files, and `SavedPartition.omitted` lists their offsets. A
-restore sends blanks in their place, as if the transaction had been aborted. If the chosen topics were not saved at the
-same cut, a transaction may still be restored in part, and a note says so.
+In a cluster with transactions, a backup tries to end the partitions at a *cut*, a moment when no transaction was being
+committed (`cut`). A transaction that was open then may have only some of its records in the files, and
+`SavedPartition.omitted` lists their offsets. A restore sends blanks in their place, as if the transaction had been
+aborted. If the chosen topics were not saved at the same cut, a transaction may still be restored in part, and a note
+says so.
 """
 
 from __future__ import annotations

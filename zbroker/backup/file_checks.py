@@ -1,8 +1,8 @@
 """Verifies some of the saved files in each run, and saves a damaged file again while the cluster has its records.
 
 Otherwise damage on the backup's disk would be found only by a restore, when the cluster's records are gone. Each run
-reads about `CHECKED_BYTES` of the files that have waited longest, so all files are checked in time, although a run's
-work does not grow with the backup.
+reads about `CHECKED_BYTES` of the files that have waited longest, so each file is checked sooner or later, although a
+run's work does not grow with the backup.
 
 A repair writes the partition's files, its *copy*, to a new folder. The old folder stays as it was until the manifest
 names the new one.

@@ -1,8 +1,8 @@
 """Finds the erasures that a cluster has made since a topic was saved, so that a restore can apply them too. Pure.
 
-Without this, a restore from an older backup would bring erased records back. The cluster keeps a topic's erasures even
-after the topic's deletion (`DeletedTopic`). But each restore makes a topic with a new id, so the erasures that a backup
-lacks may be spread over several topics:
+Without this, a restore from an older backup would bring erased records back. From `MANY_ERASURES_LEVEL` on, the cluster
+keeps a topic's erasures even after the topic's deletion, as long as it has room for them (`DeletedTopic`). But each
+restore makes a topic with a new id, so the erasures that a backup lacks may be spread over several topics:
 
     Monday      topic A is saved
     Tuesday     erasure 1 is made in A

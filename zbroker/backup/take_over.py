@@ -7,7 +7,8 @@ has.
 The old cluster's topics then count as deleted, so that erasures in the restored topics reach their files. But `--prune`
 removes deleted topics, and the folder may have the only copy of records that were not restored. So these topics are
 also marked as *inherited*, which protects them from pruning. A topic loses that mark once its restored successor is
-saved and was restored with all its records.
+saved and was restored with all its records. It keeps the mark if it has an old copy, with records that its cluster had
+lost.
 """
 
 from __future__ import annotations

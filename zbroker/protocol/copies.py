@@ -23,8 +23,9 @@ EXCEPT_KEYS, ALWAYS = "except_keys", "always"
 def concerns(kind: str, erasure: Erasure) -> bool:
     """Returns whether a kind of copy has to follow an erasure, which may also be a compaction.
 
-    Tables, mirrors and apps are often the long-term copy. So they keep what a purge removes, and what was erased while
-    `topic erase` still said that it does not reach them.
+    Tables, mirrors and apps are often the long-term copy. So they keep what a *purge* removes, which is an erasure of
+    all records before some time. They also keep what was erased before `FOLLOW_LEVEL`, when `topic erase` still said
+    that it does not reach them.
     """
     return kind in (ARCHIVE, VIEW) or (erasure.reaches_copies and not erasure.is_purge)
 

@@ -1,4 +1,6 @@
-"""Batches in the layout of the first release (commit 8316e9e), for its data folders.
+"""Reads batches in the layout of the first release (commit 8316e9e), which old data folders may still have.
+
+A node needs this to recognize such segments, and to convert them to today's layout.
 
 That header has 88 bytes: it lacks `run_time` and the flush mark. Bytes 0 to 75 and the payload are as they are today,
 so the producer's CRC holds in both layouts. Both say version 1; only the header's CRC tells them apart.

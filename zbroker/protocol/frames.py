@@ -27,7 +27,7 @@ from zbroker.protocol.messages import (
 HEAD_MAX = 64 * 1024
 """Largest request head, bytes."""
 HEARTBEAT_MAX = 512 * 1024
-"""The same for what cannot be divided: a member's heartbeat, which names all its topics, and an erasure."""
+"""Largest head of what cannot be divided: a member's heartbeat, which names all its topics, and an erasure."""
 FRAMES_MAX = 4
 """Most frames in a request, with delimiter, head and bodies."""
 ROUTING_FRAMES_MAX, ROUTING_FRAME_MAX = 4, 255
@@ -193,7 +193,7 @@ def from_error_reply(reply: ErrorReply) -> ZBrokerError:
 
 
 def body_crc(body: Buffer | None) -> int:
-    """What a head says of the batches behind it. The bytes that it covers include the first batch's own CRC.
+    """Returns the checksum by which a head names the batches behind it. It covers the first batch's own CRC.
 
     CURVE seals each frame by itself, and libzmq does not notice missing frames. Without this check, a man in the middle
     could join the head of one message to the records of the next.

@@ -5,9 +5,10 @@ needs another remedy. So this module counts record keys and not records. Each ke
 device, which gains no weight by repeating itself. A key *fails* from a failed record on, until one of its records is
 processed at least `RECOVERY_MS` after its last failure.
 
-Only a few senders are to blame if there are several keys, and at most half of them fail, both among all remembered keys
-and among the *latest* keys: those that were most recently processed or began to fail. During the first `START_MS`,
-while only few keys are known, the senders are blamed in any case.
+`few_fail` blames a few senders, and not the program, if there are several keys, and at most half of them fail, both
+among all remembered keys and among the *latest* keys: those that were most recently processed or began to fail. During
+the first `START_MS`, while only few keys are known, these proportions are not required. In either case, some record
+must itself have been to blame (`last_failed`).
 
 Nodes ask this about records that were set aside, and a bridge about the messages that it has dropped. Times are
 monotonic ms.

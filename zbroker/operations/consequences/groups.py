@@ -1,4 +1,9 @@
-"""What is lost with a group, besides a reader's position. Pure."""
+"""Words the warnings that the user gets before deleting the group of a view or of a stream app. Pure.
+
+An ordinary group has only a reader's position. But a view's group also has the view's SQL, and says which of its rows
+are final. An app's group only shows the app's lag, so deleting it does not reset the app. The notes of the group's
+offsets show which kind it is.
+"""
 
 from __future__ import annotations
 

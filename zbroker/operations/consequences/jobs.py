@@ -1,4 +1,9 @@
-"""Which jobs queues lose when a topic is deleted, or when some of its records are erased."""
+"""Counts the unfinished jobs that queues lose when a topic is deleted, or when some of its records are erased.
+
+The commands show these counts before the user confirms. For an erasure, a job is lost only if its record is among the
+selected ones. A queue lists the jobs before its cursors, and the waiting jobs behind the cursors are counted by reading
+the topic. If retention has deleted a job's record, the queue's copy of that record decides.
+"""
 
 from __future__ import annotations
 

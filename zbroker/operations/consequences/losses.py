@@ -1,4 +1,9 @@
-"""Which records a topic's new settings delete, and what they do to views. Pure."""
+"""Works out how a topic's new settings delete more records than its old ones, and what they do to views. Pure.
+
+`settings` and `resources.yaml` use this to warn before a change. No record is read here. A view is affected if the
+topic is its output or one of its inputs. The old and the new settings are put to the checks that the view's worker
+makes, and a check that fails only with the new ones is reported. So is an input that becomes compacted.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Defines the requests by which a page of the console changes the cluster, one class for each.
 
-Each action uses a client with the signed-in user's key, so the nodes check the rights, and the console needs no rules
-of its own for them. `ACTIONS` has the classes by the last part of their URL.
+Each action uses a client with the key of the browser's session (`access`), so the nodes check the rights, and the
+console needs no rules of its own for them. `ACTIONS` has the classes by the last part of their URL.
 """
 
 from __future__ import annotations

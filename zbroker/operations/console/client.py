@@ -1,4 +1,7 @@
-"""The console's connections. Each open page and each action has a client of its own, so a closed page costs nothing.
+"""Opens the console's clients of the cluster, and adds the requests that only the console needs.
+
+Each open page and each action has a client of its own, with the key of the browser's session, so a closed page costs
+nothing.
 
 The console is connected to the nodes only while one of its pages is visible.
 """

@@ -1,4 +1,9 @@
-"""What is lost with a topic, and what depends on it. `topic delete` and the console's dialog both show this."""
+"""Works out what is lost if some topics are deleted, and which programs depend on them.
+
+`topic delete` and the console's dialog both show this before the user confirms. It reads the graph of the page "Flow"
+once (`flow`), whose *parts* are the topics and the programs that write or read them. To the affected parts it adds the
+final rows of views, the jobs of queues, and the records that an archive has not read yet.
+"""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
 A `Feed` here is that stream, and not the feed of a view. It runs one coroutine for each *source* of data that the page
 needs, such as the cluster's changes or a topic's records. If a source fails, the page gets a `problem`, and the other
-sources go on. The failed source is tried again, unless the request itself is invalid. *Figures* are sizes, offsets and
-rates, which have to be polled.
+sources go on. The failed source is tried again, unless the request itself is invalid. A refused key, or an answer from
+another cluster, ends the whole stream. *Figures* are sizes, offsets and rates, which have to be polled.
 
 ========= ==============================================================================================
 event     data

@@ -1,4 +1,8 @@
-"""What the page "Flow" knows of the cluster. `flow_reader` gathers it, and `flow` draws it."""
+"""Defines the facts about the cluster from which the console's page "Flow" is drawn.
+
+That page shows which programs write and read which topics. `flow_reader` polls the facts, and `flow` builds the graph
+from them without any I/O. A view's *pause* is its `--every`.
+"""
 
 from __future__ import annotations
 

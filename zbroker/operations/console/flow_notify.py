@@ -1,4 +1,9 @@
-"""Tells the groups that loads and `zbroker notify` keep for themselves from the readers in the flow. Pure."""
+"""Leaves the groups that only do bookkeeping out of the console's page "Flow". Pure.
+
+That page draws each group as a reader of its topics. But a load's group only stores a checkpoint. And `zbroker notify
+--group NAME` keeps further groups beside `NAME`, one for each URL to which it sends, and `NAME.followed`. If these were
+drawn, one command would appear as several readers.
+"""
 
 from __future__ import annotations
 

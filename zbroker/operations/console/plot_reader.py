@@ -31,7 +31,8 @@ SAMPLE_AGAIN_S = 2.0
 class PlotReader:
     """Sends a page the events `choices` and `plot`.
 
-    The `Plot` is changed only through `aside`, which runs one function at a time on a thread, so it needs no lock.
+    The `Plot` gets and gives its points only through `aside`, which runs one function at a time on a thread, so it
+    needs no lock.
     """
 
     def __init__(self, client: ConsoleClient, topic: Topic, query: Query, partitions: list[int], emit: Emit) -> None:

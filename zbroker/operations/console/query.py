@@ -1,4 +1,7 @@
-"""Which records of a topic a page wants, as its address says. Pure."""
+"""Parses the search options in the URL of a topic's page in the console, and filters records by them. Pure.
+
+The list of records, the live tail, the plot and the export all use the same `Query`. It is no SQL query.
+"""
 
 from __future__ import annotations
 

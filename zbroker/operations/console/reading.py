@@ -1,4 +1,10 @@
-"""The fetches behind a page of records, a live tail and an export. `search` and `tail` decide what to fetch."""
+"""Fetches a topic's records for the console: one page of a search, the live tail, or an export.
+
+The *tail* is the records that arrive while the browser's page is open. The pure modules `search` and `tail` decide
+which offsets are needed, and this module fetches them and sends the browser its events. A `Scan` is one partition's
+part of a search. Records are decoded and filtered through `aside`, on another thread, so that the event loop can serve
+other pages meanwhile.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The console's process: its start, its link, and its end."""
+"""Runs the process of `zbroker console`: checks that the cluster answers, announces the link, and serves HTTP.
+
+A *personal* console acts with its process's key, so its link has a one-time token, and each use of a token announces a
+new link. A *shared* console has a plain link, and each visitor signs in with a key file. A *visit* is the session of
+one browser (`access`).
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Users and their clients as a page gets them: what each node remembers, joined. Pure. Durations are in seconds."""
+"""Builds the console's list of users and their clients. Pure.
+
+Each node knows only the clients that have connected to it, so the nodes' answers are joined. Entries with the same
+user, address and client id count as one client. The durations in the result are in seconds.
+"""
 
 from __future__ import annotations
 

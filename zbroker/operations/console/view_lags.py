@@ -1,9 +1,10 @@
 """Hides the lag of a view in the console if that lag probably comes only from the view's rare commits. Pure.
 
-A view processes each record at once, but commits only every `COMMIT_S`, since a commit writes to disk. So a healthy
-view would nearly always show a lag. If all records behind its offsets have arrived within the last `BEHIND_S`, plus the
-view's `--every`, they are probably done. The page then shows that time as the most by which the view is behind, and no
-lag. If any record is older, the lag is shown.
+Unless it has `--every`, a view processes each record at once. But it commits only every `COMMIT_S`, since a commit
+writes to disk. So a healthy view would nearly always show a lag. If all records behind its offsets have arrived within
+the last `BEHIND_S`, plus the view's `--every`, they are probably done. The page then shows that time as the most by
+which the view is behind, and no lag. If any record is older, the lag is shown. It is also shown if the worker has
+stopped, or if `--every` is at least `COMMIT_S`, since a worker commits when it stops and before a long pause.
 
 To tell, the caller asks the leaders where the partitions ended that long ago (`ends_needed`).
 """

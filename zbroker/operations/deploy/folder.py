@@ -1,8 +1,8 @@
 """Reads the folder from which `zbroker cluster deploy` deploys, and works out which files each node gets.
 
 The folder has one subfolder for each node, and `shared/` with the files for all nodes. A node gets both, and the shared
-file wins if both have a name. A node's subfolder may have a *copy* of a shared file, and always gets one of the
-cluster's key. A deployment updates these copies, and removes those of cluster.yaml.
+file wins if both have a name. A node's subfolder may have a *copy* of a shared file, and always gets a copy of the
+cluster's key file if there is one. A deployment updates these copies, and removes those of cluster.yaml.
 
 Somebody may have edited a copy by mistake, and that edit must not vanish silently. So `COPIES_RECORD` has each copy's
 hash as the last deployment left it. A copy that matches neither that hash nor the shared file is replaced only after a

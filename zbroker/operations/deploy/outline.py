@@ -3,9 +3,9 @@
 `plan` compares the outlines of the old and the new files to learn whether the node has to restart, and which of its
 services have changed. The outline also says which of zbroker's optional *extras* pip has to install.
 
-The files are written to a temporary folder, and loaded by the node's own code, so invalid files are refused before any
-machine gets them. Nobody declares which files and extras a service needs. They are guessed from the names and words in
-its command and its program, and in doubt a file counts.
+The files are written to a temporary folder, and loaded by the node's own code, so an invalid configuration is refused
+before any machine gets it. Nobody declares which files and extras a service needs. They are guessed from the names and
+words in its command and its program, and in doubt a file counts.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 Each machine runs pip itself, since its processor and its Python may differ from this computer's. With a folder of
 wheels, it needs no internet. An environment's path is a hash of zbroker's code, the extras, the requirements and those
-wheels. So a change gets a new environment beside the running one, which stays for a rollback.
+wheels. So a change gets a new environment beside the running one, which stays for a rollback. A node that merely needs
+fewer extras, or gets no folder of wheels any more, keeps its environment.
 """
 
 from __future__ import annotations

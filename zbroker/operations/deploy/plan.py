@@ -8,10 +8,11 @@ and with the files that are there now, since the running processes may have read
   Otherwise it reloads, and only the changed services restart.
 - The nodes are *switched* to their releases in *rounds*, one machine at a time, so that the cluster stays available.
   All nodes that are down form the first round.
-- A changed app is first stopped on all nodes, so that two versions of it never process records together. An app that is
-  scheduled on a single node is exempt.
+- A changed app is first stopped on all deployed nodes, so that two versions of it do not process records together (for
+  the others, see `omission_risks`). An app that is scheduled on a single node is exempt.
 - What would lose a manual edit, a secret, a service or a node becomes a question. What would break the cluster is
-  refused, such as another data folder, a downgrade, or a key that skips a step of its rotation.
+  refused, such as another data folder, a downgrade other than by a rollback, or a key that skips a step of its
+  rotation.
 
 A switch is *unconfirmed* until the node has been seen to work, and the next deployment repeats it.
 """
@@ -353,8 +354,8 @@ def _public_keys(key: KeyFile | None) -> tuple[str, ...]:
 def _may_follow(old: KeyFile | None, new: KeyFile | None) -> bool:
     """Returns whether a key file is at most one step of a key rotation from another.
 
-    As (previous, served, next), a rotation from key A to key B has the states (-, A, -), (-, A, B), (A, B, -) and (-,
-    B, -). Each step can be undone except the last, which retires A.
+    As (previous, served, next), a rotation from key A to key B has these states:
+    (-, A, -), (-, A, B), (A, B, -) and (-, B, -). Each step can be undone except the last, which retires A.
     """
     previous, served, upcoming = _public_keys(old)
     wanted = _public_keys(new)

@@ -1,13 +1,13 @@
 """Applies a folder's `resources.yaml`, which lists topics, queues and users, at the right moments of a deployment.
 
 New services need their topics and users before they start, but old services need their rights until they are replaced.
-So the file is applied twice: an interim version that takes no right away before the services change, and the whole file
-at the end. Before either, `preview` finds the differences to show, and makes the keys that new services need among
-their files.
+So if any node changes, the file is applied twice: an interim version that takes no right away before the services
+change, and the whole file at the end. Before either, `preview` finds the differences to show, and makes the keys that
+new services need among their files.
 
 The folder remembers the id of the cluster that it was applied to. If the cluster is now another one, it may be a
 rebuilt cluster that waits for a restore, and new topics would be in that restore's way. The file is then *held back*
-(`awaits_restore`).
+until the cluster has users, or, if no users are to be applied, until it has restored topics (`awaits_restore`).
 """
 
 from __future__ import annotations

@@ -2,9 +2,9 @@
 
 1. `prepare` *stages* the new files and packages beside the running ones on all machines, and checks them there.
 2. `apply` creates the topics and users that new services need, and stops the changed apps on all nodes.
-3. For each *round* of the plan, which is one machine or all nodes that are down, it asks if the cluster cannot spare
-   the machine. Then it *switches* the nodes, which installs the files and restarts or reloads them. It watches until
-   the nodes are in sync and their services keep running.
+3. For each *round* of the plan, which is one machine or all nodes that are down, it first asks for consent if the
+   cluster cannot spare the machine. Then it *switches* the nodes, which installs the files and restarts or reloads
+   them. It watches until the nodes are in sync and their services keep running.
 4. After the last round, it watches the changed apps and bridges process records (`trial`).
 
 A failure raises `DeployError`, and no switch is undone automatically. Each machine's record of its node says how far

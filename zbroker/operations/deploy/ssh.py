@@ -1,4 +1,12 @@
-"""A session with `remote.py` on one machine, over the system's ssh client."""
+"""Runs `remote.py` as root on one machine for a deployment, and calls its functions over the system's ssh client.
+
+zbroker may not be installed there yet. So ssh starts a one-line Python program, through sudo if necessary, which reads
+the source of `remote.py` from its input and runs it. Each call is then a line of JSON. Logins and sudo print text of
+their own, so each line that is meant for this module has a *mark*, such as `zbroker-reply`.
+
+An empty line is sent every `HEARTBEAT_S`. If those stop, the script ends, and so frees the machine's lock for the next
+deployment.
+"""
 
 from __future__ import annotations
 

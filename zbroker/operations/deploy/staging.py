@@ -1,4 +1,9 @@
-"""Copies and installs a node's release beside the running release, and checks it there."""
+"""Copies and installs a node's next release on its machine, beside the running release, and checks it there.
+
+A *release* is a node's files, its systemd unit and its *environment*, the virtual environment with zbroker and its
+dependencies. A deployment does this *staging* on all machines that change before it touches any node. So a package that
+cannot be installed, or a configuration that fails its check, ends it while the cluster is still unchanged.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Adapts the systemd unit in a node's folder to an environment. The owner's other edits stay."""
+"""Rewrites a node's systemd unit so that it runs zbroker from the virtual environment that a deployment has installed.
+
+The unit comes from the deployed folder, where its *owner*, the person who deploys, may have edited it. A deployment
+sets `Type=notify`, puts the environment first in `PATH`, and has `ExecStart` find zbroker there. The owner's other
+settings stay. `own_lines` returns a unit without what a deployment replaces, so that a plan can tell whether somebody
+has edited the unit on the machine.
+"""
 
 from __future__ import annotations
 

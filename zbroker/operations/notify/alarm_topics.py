@@ -1,4 +1,9 @@
-"""Finds the topics of `--topic` that the user may read, since a group refuses a member for one forbidden topic."""
+"""Finds out which of the topics of `zbroker notify --topic` the user may read.
+
+A group refuses a member that subscribes to even one forbidden topic, so one missing right would stop the alarms of all
+topics. Each process of the command, or *copy*, therefore subscribes only to the allowed topics, and keeps asking for
+the others.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""Delivers messages to one URL, through Apprise. The URL has secrets, so no part of it but the scheme is ever shown."""
+"""Delivers the messages of `zbroker notify` to one URL, through the library Apprise.
+
+The URL names a *service*, here a mail server, a chat or a webhook. It has secrets, so no part of it but the scheme is
+shown, and its parts are masked in Apprise's errors.
+
+An alarm must not be lost unnoticed, so this module makes up for what Apprise lets pass. It refuses a URL that Apprise
+would misread, and reports a recipient that Apprise drops. For some services, it takes a redirect that drops the message
+for a failure. It also keeps a record's text from acting as markup, or as a mention of somebody in a chat.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,9 @@
 """Collects the alarm records that wait for one URL of `zbroker notify`, and lists them in few messages. Pure.
 
-A device may repeat an alarm thousands of times, and nobody wants a message for each. So the `RecordDigest` keeps one
-*line* for equal records, with a count, and a message lists many lines. A line's *source* is its topic and key. A line
-stays until a message with it has been delivered, and `settled` tells the reader how many records it may commit. An
-erasure removes waiting records too.
+A device may repeat an alarm thousands of times, and nobody wants a message for each. So the `RecordDigest` joins equal
+records into a *line* with a count, and a message lists many lines. A line's *source* is its topic and key. A line stays
+until a message with it has been delivered, and `settled` tells the reader how many records it may commit. An erasure
+removes waiting records too.
 
 Keys and values never reach a title, which becomes a mail's header, and stay on their line in a body.
 """

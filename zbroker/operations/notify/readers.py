@@ -1,7 +1,7 @@
 """Reads topics for `zbroker notify`: has the base class of the reading threads, and the reader for `--silent`.
 
 A reader must outlast any error of the cluster, since the command is needed most then. So it keeps trying, and offers
-its last lasting error as `refusal`, which is reported as a problem.
+the last error that a retry will not solve as `refusal`, which is reported as a problem.
 
 `--silent` reports the keys of a topic that have stopped writing, which `silence` decides. Its reader first reads the
 topic's recent records to learn which keys exist, and then follows the new ones. Time counts as silence only while the

@@ -3,9 +3,10 @@
 Most findings are known to a single node, their *reporting node*, and vanish from the list when that node stops
 answering. A reporting node that has restarted needs time to notice some findings again.
 
-Without this check, `zbroker notify` would report "resolved" whenever such a node goes down. A missing finding counts as
-ended only if every node that may have reported it answers, and has run for long enough (`MEMORY_S`). A finding about a
-service also needs the service to have run steadily, or to be stopped or removed.
+Without this check, `zbroker notify` would report "resolved" whenever such a node goes down. A missing finding of
+`KNOWN_TO_ALL` has ended. Any other counts as ended only if every node that may have reported it answers, and has run
+for long enough (`MEMORY_S`). A finding that a service fails or waits also needs the service to have run steadily, or to
+be scheduled, stopped or removed.
 """
 
 from __future__ import annotations

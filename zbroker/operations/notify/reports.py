@@ -1,4 +1,9 @@
-"""Writes the message about problems that have begun or ended. Pure."""
+"""Words the message in which `zbroker notify` tells people about problems that have begun, changed or ended. Pure.
+
+`tracker` decides what there is to tell, and gives one `News` for each problem. A problem is *open* until it has ended.
+Its *consequences* are the other problems that it explains, and are listed below it. A *copy* is one of several
+processes of the command.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Reads a cluster's topics, queues and users, and makes them match `resources.yaml`."""
+"""Reads a cluster's topics, queues and users, and makes them match `resources.yaml`.
+
+`zbroker apply` and deployments use this. `changes` finds the differences without I/O. This module adds the checks that
+need the cluster's records, and the users' keys. These checks come before the first change, so the user can see the
+differences and decline. Topics are changed first, then queues, users and keys.
+"""
 
 from __future__ import annotations
 

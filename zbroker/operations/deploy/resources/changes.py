@@ -1,4 +1,11 @@
-"""Compares `resources.yaml` with a cluster, and decides what changes, what is asked and what is refused. Pure."""
+"""Compares `resources.yaml` with a cluster, and decides what changes, what is asked and what is refused. Pure.
+
+The file says which topics, queues and users a cluster is to have. Topics and queues that it does not name are not
+deleted. But if it has a section for users, any user that is not listed there is removed.
+
+A *risk* is a change that needs the user's consent, such as a shorter retention, the removal of a user, or a right on a
+topic whose name seems misspelt.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
 """Decides which users of `resources.yaml` get a key, and reads or makes their key files.
 
 The cluster stores only public keys, and the secret keys are files in the folder of `resources.yaml`. A user without any
-key in the cluster gets one, unless it uses only MQTT. An existing file's key is added only when the folder is applied
-to a cluster for the first time. Later, a key that the cluster lacks has been revoked, and must not come back. If its
-user then needs a new key, a service's file is replaced, and any other file is reported as being in the way.
+key in the cluster gets one, unless it uses only MQTT and no service names its key file. An existing file's key is added
+only when the folder is applied to a cluster for the first time. Later, a key that the cluster lacks has been revoked,
+and must not come back. If its user then needs a new key, a service's file is replaced, and any other file is reported
+as being in the way.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Users and their rights as people write them, in options and in YAML."""
+"""Reads users and their rights from a command's options or from YAML, and describes how two lists of users differ.
+
+People may write `app` as a short form for all the rights that a stream app needs on its own group and internal topics.
+This module also decides which users get a key file, and which need a password for MQTT.
+"""
 
 from __future__ import annotations
 
