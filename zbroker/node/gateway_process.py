@@ -36,6 +36,7 @@ from zbroker.shared.kafka.settings import GatewaySettings, check_installed, open
 SILENCE_MAX_S = 10
 """After so many seconds without a sign of life the gateway is killed, which tells its clients to connect anew."""
 START_MAX_S = 60
+"""Seconds that a new process has for its first sign of life."""
 PAUSE_MAX_S = 10.0
 STOP_TIMEOUT_S = 3.0
 BIND_TIMEOUT_S = 2.0

@@ -1,7 +1,7 @@
-"""What an address in a configuration may be, by itself and beside others.
+"""Checks the hosts and ports in a node's configuration, each by itself and against those of other nodes.
 
-Owns the checks of hosts and ports, as functions that `config` reads its items with. Nothing is looked up: whether two
-names are one machine is known of the loopback's alone.
+An address that no other machine can connect to, such as 0.0.0.0, is thus refused when the file is read. No name is
+looked up. So two different names count as two machines, unless both mean loopback.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def client_ports_overlap(one: Address | None, other: Address | None) -> bool:
 
 
 def http_address(text: str) -> Address:
-    """What to bind is numeric, or `localhost`: a node starts without a name server."""
+    """Parses an address to bind. Its host must be numeric or `localhost`, so that no name server is needed."""
     host, port = parse_address(text)
     return Address("127.0.0.1" if host.lower() == "localhost" else listen_host(host), port)
 

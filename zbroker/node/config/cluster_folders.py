@@ -1,4 +1,9 @@
-"""The folders of `zbroker cluster init`: all that each machine of a new cluster needs, but zbroker itself."""
+"""Writes the folders of `zbroker cluster init`, with everything that a new cluster's machines need besides zbroker.
+
+Each node gets a folder with its node.yaml, its systemd unit and a copy of the cluster's new key. The folder `shared`
+has the files that are the same on all machines, such as cluster.yaml. The user edits these files, and `zbroker cluster
+deploy` brings them to the machines. Most of this module is the files' templates.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +43,10 @@ COPIES_RECORD = ".deployed.json"
 """The hashes of the copies as zbroker wrote them, which tell an outdated copy from an edited copy."""
 RESOURCES = "resources.yaml"
 CLUSTER_ID = "cluster.id"
-"""The file that names the cluster which the folder was last applied to. Another cluster may be due for a restore."""
+"""The file with the id of the cluster that the folder was last applied to.
+
+If a deployment meets a cluster with another id, that cluster may be a replacement that still needs a restore.
+"""
 
 _RESOURCES = """\
 # The cluster's topics, queues and users. `zbroker cluster deploy` applies this file before it starts the services.

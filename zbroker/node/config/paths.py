@@ -1,7 +1,8 @@
-"""Paths in a node's file. They start at the file's folder, and know `~`, `$NAME` and `${NAME}` as a shell does.
+"""Resolves the paths in a node's file. They start at the file's folder, and may have `~`, `$NAME` and `${NAME}`.
 
-A file or a data folder that exists under the very name that is written stays in use: a node must not begin anew on an
-empty folder because its path is understood better.
+There is one exception to the expansion: a file or a data folder that exists under the literal name stays in use. For
+example, a node with `data: $HOME/data` may have its records in a folder that is really called `$HOME`, from a version
+that expanded no variables. With the expanded path, it would silently begin anew on an empty folder.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""PyYAML's parser, with bounds, and with the white space that people's files have.
+"""Extends PyYAML's parser with limits on depth and size, and with tolerance for tabs and no-break spaces.
 
 PyYAML refuses tabs between values although YAML allows them, and takes a no-break space for a letter. This loader
 looks for the structure in a copy of the text that has spaces in their place, and takes values from the text itself.

@@ -1,7 +1,12 @@
 """Cleans the Parquet files that the node's services keep for SQL, also while none of these services runs.
 
-The files are only a cache, so they go before the node lacks room for records. All work on files happens on a thread of
-its own, and goes by names alone.
+Views and the SQL port cache topics' records in such files. Without this cleaner, records that were deleted, erased or
+compacted away would stay on disk for as long as no such service runs. The files are only a cache, so they are also
+removed when the disk gets full, before the node lacks room for records.
+
+A thread lists the topics that have files. For each of them, the reactor looks at the metadata, asks the partitions'
+leaders where their logs begin, and hands the removals back to the thread. No Parquet file is opened: its name says
+which offsets and times it has.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Watches the disk on a thread of its own, because a call to a disk that hangs may block."""
+"""Watches the disk on a thread of its own, because a call to a disk that hangs would block the reactor.
+
+The node asks for a check every `INTERVAL_S`, and reads the results from the monitor's attributes on a later tick. It
+needs them for its findings about free space, and to stop if its data folder has been removed.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,11 @@ class DiskMonitor:
         threading.Thread(target=self._run, name="room", daemon=True).start()
 
     def check(self, written: int) -> None:
-        """Has the disk checked at once. `written` is returned with the measurement, and says what that has seen."""
+        """Asks for a check, without waiting.
+
+        `written` is the node's count of written bytes. It comes back in the measurement, so that the caller can tell
+        which writes the measured free space already reflects.
+        """
         self._written = written
         self._asked.set()
 

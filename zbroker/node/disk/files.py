@@ -1,6 +1,12 @@
-"""The log's `Files` interface on real files.
+"""Implements the log's `Files` interface on real files. The simulator has another implementation, in memory.
 
-Files stay open between requests. All calls are thread-safe: a file is closed only once no thread uses it.
+A limited number of files stay open between requests, and the one that was unused longest is closed first. All calls are
+thread-safe: a file is closed only once no thread uses it.
+
+On a full disk, a node must still write the small files that it needs to vote and to delete records. Such a write may
+use the *reserve*, a file that is shrunk to free space. If that does not help, it may use a *spare*: a file whose blocks
+were allocated in advance, and which is renamed into place. New records use neither. `_may_use_reserve` and
+`_may_use_spares` decide by the file's name.
 """
 
 from __future__ import annotations
@@ -27,6 +33,7 @@ from zbroker.protocol.batch import Buffer
 _FEW_BUFFERS = 16
 """Every system takes so many buffers in one call."""
 _JOIN_BELOW = 4096
+"""Many buffers with fewer bytes than this on average are joined before they are written."""
 _IN_METADATA = f"{METADATA_FOLDER}/"
 _COMPACTED = file_names.LOG + file_names.TEMPORARY
 """Files that compaction writes. They may take half of the disk reserve, since compaction frees space in the end. The

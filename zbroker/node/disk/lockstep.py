@@ -21,7 +21,10 @@ from zbroker.core.log.write_requests import Maintenance
 
 REQUESTS_MAX = 64
 WORKING_MAX = 16
-"""How many requests use the disk at a time. If they cannot share their flushes, other requests wait behind so many."""
+"""How many requests of a group use the disk at a time.
+
+If the group breaks up, this limits the flushes behind which the node's other disk work has to wait.
+"""
 
 
 class Runner:

@@ -1,7 +1,11 @@
-"""Finds the logs at or below a path, without a node.
+"""Finds the logs at or below a path, for commands that inspect a data folder's files without a running node.
 
-A data folder is known by its `node.json` or its journal. Its metadata log has the topics' names, which their folders
-have not.
+The user may name a whole data folder, a partition's folder or one segment. The data folder around such a path is
+recognized by its `node.json` or its journal. A topic's folder is named by the topic's id, so the topics' names are read
+from the metadata log.
+
+After a power failure, the newest records may be only in the journal. `completed_by_journals` shows the logs as they
+would be after its replay, and writes nothing.
 """
 
 from __future__ import annotations

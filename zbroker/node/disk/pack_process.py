@@ -2,6 +2,9 @@
 
 The child gets bytes and returns bytes, and never opens the data folder. It starts with the first slice, and is ended
 once it has been idle for a while. It also ends when its standard input closes, so it never outlives the node.
+
+A *slice* is the piece of a segment that is packed in one step. If the child keeps failing, the node encodes the slices
+in its own process, so that packing goes on.
 """
 
 from __future__ import annotations

@@ -17,7 +17,8 @@ A log's first small write of a turn needs no request at all (`write_now`). Its l
 that batches which arrive together are written together. If the small writes of a turn have to go to a thread, they go
 together: one thread writes to all those logs, and wakes the reactor once.
 
-If many logs save small files at the same time, as for their first records, their requests run in `lockstep`.
+If many logs save small files at the same time, as for their first records, their requests run in `lockstep`: side by
+side, so that one flush of the file system serves them all.
 """
 
 from __future__ import annotations

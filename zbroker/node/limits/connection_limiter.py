@@ -31,7 +31,7 @@ from zbroker.node.limits.descriptors import Allowance
 FULL_MS = 2000
 """How long the node has accepted no connections before it closes some, and the pause before it closes more."""
 NONE_LEFT_MS = 200
-"""The same pause when no descriptor at all is left."""
+"""The pause between two closings when no descriptor at all is left."""
 REPORT_MS = 60_000
 CLOSED_SHARE = 4
 """One of so many connections of the address is closed at a time."""

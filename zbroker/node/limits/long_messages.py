@@ -2,6 +2,9 @@
 
 libzmq's own limit, ZMQ_MAXMSGSIZE, is fixed once a socket is bound, and ends a connection without telling anybody why.
 This module compares the operating system's count of a connection's bytes with the messages that have come from it.
+
+libzmq holds an unfinished message in memory. So the connections are looked at only when the process's memory has grown,
+and the caller closes those that are found.
 """
 
 from __future__ import annotations

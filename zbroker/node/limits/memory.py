@@ -2,6 +2,9 @@
 
 The broker counts the requests and replies in flight itself, and refuses more than `limits: memory`. But libzmq keeps
 the frames of a message until the message is complete, and the broker cannot count those. This module notices them.
+
+The limit is `2 * limits.memory + SPARE_BYTES` of growth since the start. Beyond it, the caller closes connections. A
+*stranger* is a connection that sends much data without having finished the handshake of a cluster with keys.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""How ZeroMQ sockets get what comes to a node's ports, which are listened on by the node itself.
+"""Lets a ZeroMQ socket accept connections from a listening TCP socket that the node has opened itself.
 
-So a socket can be exchanged while its port stays open, and a port can be shut for a while (`set_paused`) without
-anybody who is connected noticing. libzmq has neither.
+Because the node owns the listening socket, it can replace the ZeroMQ socket while the port stays open. It can also stop
+accepting connections for a while, without disturbing the existing ones. libzmq's own `bind` allows neither.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ BACKLOG = 1024
 
 
 def attach(zmq_socket: zmq.Socket[bytes], server_socket: socket.socket, domain: bytes, key: KeyFile | None) -> None:
-    """Has a ZeroMQ socket accept what comes to a listener, each connection once the node has let it in."""
+    """Makes a ZeroMQ socket accept a listening socket's connections. The node's ZAP handler has to admit each."""
     host, port = server_socket.getsockname()[:2]
     zmq_socket.set(zmq.IPV6, ":" in host)
     require_zap(zmq_socket, domain)

@@ -1,7 +1,9 @@
-"""Whether others can reach a node at the address that its configuration gives it, as far as its own machine can tell.
+"""Warns in the log if others probably cannot reach a node at its configured address.
 
-Owns what is said of that in the log: nothing here keeps a node from starting, for NAT, forwarded ports and names that
-only others know are all in order. The name is looked up on a thread that nobody waits for.
+For example, the address may belong to no interface of this machine, or the node may listen on another one. The node
+would then start, and nobody could connect. The check never keeps a node from starting, because NAT, forwarded ports and
+names that only other machines know all look like such mistakes. The name is looked up on a thread that nobody waits
+for.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ def start_check(node: NodeConfig, others: Sequence[NodeConfig], listen: str, rep
 
 
 def find_loopback_problem(node: NodeConfig, others: Sequence[NodeConfig]) -> str:
-    """A node that was on its own, and whose address means every machine itself, where others have come."""
+    """Returns a warning if a node's address is loopback although other nodes are on other machines; else nothing."""
     elsewhere = [each for each in others if plain_host(each.address.host) != LOCALHOST]
     if plain_host(node.address.host) != LOCALHOST or not elsewhere:
         return ""

@@ -1,7 +1,9 @@
-"""Where a node's ports are bound: what `listen` says or, where it says nothing, what its address makes of it.
+"""Chooses the address on which a node binds its ports, and opens its listening sockets.
 
-Owns the choice, and what is known of the machine's own addresses. Never looks a name up: a node has to start where no
-name server answers.
+No name is looked up, because a node has to start even if no name server answers. `key_for` refuses an address that
+other machines can reach, unless the cluster has keys or is open to everybody.
+
+The setting `listen` decides. Without it, the choice follows from the node's `address`:
 
 ============================== ===========================================================
 the node's address is          it listens on

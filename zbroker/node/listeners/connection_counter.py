@@ -1,7 +1,10 @@
-"""Who is connected to a socket now: libzmq tells of each connection that begins and ends.
+"""Counts the connections of a ZeroMQ socket, and notices peers that use a wrong kind of socket.
 
-Owns the count, and that of the peers of a wrong kind. Has no thread of its own: what libzmq has reported waits
-until `count`, which is to be called now and then, also while nobody asks.
+A ZeroMQ socket does not show its connections. So this module reads libzmq's monitor events, which report each one that
+begins or ends. The node needs that for its limit on clients, its metrics and its clients' addresses. It also logs a
+program that connects with a wrong socket type or without a key, since that program gets no error.
+
+There is no thread. The events pile up until `count` reads them, so it must be called regularly.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ class ConnectionCounter:
         self._on_accepted, self._on_gone, self._on_wrong = on_accepted, on_gone, on_wrong
         self._curve = curve
         self._has_other_mechanism = False
-        """Whether the next connection to end has. libzmq reports its end right after the mismatch."""
+        """Whether libzmq has just reported a mismatch of mechanisms. The next connection to end is the one meant."""
         endpoint = f"inproc://connected-{uuid.uuid4().hex}"
         socket.monitor(endpoint, ACCEPTED | DISCONNECTED | HANDSHAKE_ENDED | (0 if curve else PROTOCOL_ERROR))
         self._watched = socket
@@ -91,7 +94,7 @@ class ConnectionCounter:
             self._on_gone(routing_id)
 
     def count(self) -> int:
-        """How many there are."""
+        """Reads the waiting events, and returns the number of open connections."""
         self._forget(self._gone)
         self._gone = None
         while True:

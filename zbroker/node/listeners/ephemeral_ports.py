@@ -1,7 +1,7 @@
-"""Ports that the system gives to outgoing connections: a node on one of them may find it taken, and not start.
+"""Warns of ports that the system also gives to outgoing connections, the *ephemeral* ports of RFC 6335.
 
-Such ports are called ephemeral (RFC 6335). Owns the advice. What the system says is read where Linux has it; other
-systems use the range that the RFC names.
+Any program may happen to use such a port, so a node that is configured with one may now and then fail to start. On
+Linux, the range is read from the kernel. Other systems are taken to use the RFC's range.
 """
 
 from __future__ import annotations

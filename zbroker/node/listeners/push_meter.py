@@ -1,7 +1,10 @@
-"""Counts what is pushed to users with a rate, and ends the pushes of one that is over it.
+"""Counts the bytes that are pushed to users with a rate limit, and ends the pushes of a user who exceeds it.
 
 libzmq sends a push to all its subscribers alike, and cannot hold it back for one. So the user's connections to the
 port for pushes are closed, and kept off for a while. Its consumers fetch what they miss, and fetches can wait.
+
+A push goes out under a *subject*, which names its partition, and a subscription is a prefix of subjects. Each push is
+charged to the user once for each of its connections that has a matching subscription.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Whose requests a ROUTER takes: clients' to which it gave a routing id, not those that chose one themselves.
+"""Tells the routing ids that a ROUTER socket has given to its clients from ids that clients have chosen themselves.
+
+Replies are addressed by routing id, so the node refuses the requests of a client with a chosen id.
 
 libzmq (4.3.5) numbers the connections of a ROUTER: the id is a zero byte and 32 bits, big-endian, one more with each
 connection. A client may claim an id of its own (`ZMQ_ROUTING_ID`), even one of this form. That has two consequences:

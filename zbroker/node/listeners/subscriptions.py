@@ -1,4 +1,9 @@
-"""The subscriptions of one XPUB socket: which subjects anybody wants, and, with keys, which subscriber gets them.
+"""Tracks the subscriptions of the XPUB socket through which a node pushes batches, and checks the right to each.
+
+A push has a *subject*, which names its partition, and a subscription is a prefix of subjects. The node asks `match`
+whether anybody wants a push. In a cluster with keys, a subscription is *granted* only if its user may read the topic,
+and no push may reach another connection. A grant is *unconfirmed* until the node knows that libzmq has applied it to
+the right connection, and nothing is pushed meanwhile (`is_safe`).
 
 With keys the socket is in manual mode: a subscription counts only once the node repeats it by `setsockopt`, which
 applies to the connection of the message that was read last. libzmq (4.3.5) can mistake that connection in two ways, and
@@ -93,7 +98,7 @@ class Subscriptions:
         self.surplus: list[tuple[Subscriber, str]] = []
         self._subscribers: dict[str, Subscriber] = {}
         self._closed: deque[str] = deque(maxlen=100)
-        """The latest that were closed. What they had sent is still read, and is not granted."""
+        """The connections that were closed last. What they had sent is still read, and is not granted."""
         self._subject_bytes = self._close_next_at = 0
         """Bytes of all different subjects, and at how many to close another subscriber: an end is reported late."""
         self._confirmed: deque[bytes] = deque()

@@ -1,4 +1,6 @@
-"""Who may connect: the node's ZAP handler, which libzmq asks about each new connection (ZeroMQ's RFC 27).
+"""Decides who may connect to a node. libzmq asks this ZAP handler about each new connection (ZeroMQ's RFC 27).
+
+In the table, 300 is ZAP's status for a temporary refusal, and 400 for a final one.
 
 ========================== ======================================= ==================================================
 the connection's key       on a port for clients                   on a port for nodes

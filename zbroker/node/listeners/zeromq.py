@@ -1,8 +1,11 @@
-"""The node's two client sockets, and the transport that the broker sends through.
+"""Connects the broker to its clients: receives their requests, and sends replies and pushes, through two sockets.
 
-Owns ROUTER (base port) and XPUB (base port + 1), which clients it takes requests from, who subscribed to what, and how
-much waits for whom. Never blocks, and never holds back a message from everyone because one client does not read: what
-cannot be sent is dropped and counted, for the log is the truth and clients ask again.
+A ROUTER on the base port carries requests and replies. An XPUB on the next port pushes committed batches to
+subscribers, under a *subject* that names the partition. The listener also limits the number of clients, and tracks how
+many bytes of large replies each client has not read yet, so that the broker can limit its memory.
+
+No call blocks, and a client that does not read never holds up the others. A message that cannot be sent is dropped.
+That loses no record: the records are in the log, and clients repeat their requests and fetch what they have missed.
 """
 
 from __future__ import annotations
@@ -349,7 +352,7 @@ class ZmqListener:
         self._held = []
 
     def send_acknowledgements(self) -> None:
-        """Sends those that are held."""
+        """Sends the replies to producers that `hold_acknowledgements` has kept back."""
         if self._held:
             self._send_replies(self._held)
             self._held.clear()

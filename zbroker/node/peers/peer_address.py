@@ -2,6 +2,10 @@
 
 The right address is the one at which the peer receives this node's messages. An open port is not enough: it may belong
 to another node by now.
+
+A node that does not hear from this one keeps announcing its own address. As long as these announcements come, this node
+alternates between the two addresses, every `SWITCH_MS`. It stays with the address at which they stop. So nodes find a
+peer that has moved, even before their files are updated.
 """
 
 from __future__ import annotations

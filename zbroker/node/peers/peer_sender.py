@@ -1,6 +1,11 @@
 """Sends messages to one peer: one PUSH socket per lane, the peer's addresses, and the probes of its control port.
 
 Sending never blocks. A message that cannot be sent now is lost, and the broker sends it again if it is still needed.
+
+A *peer* is another node of the cluster. It is *linked* while the `control` lane has a connection with a finished
+handshake. When that link is lost, *probes* find out whether the peer's process has ended: they are plain TCP connects,
+which `FailureDetector` times. The result is an event `gone` or `up` for the broker, which can then elect new leaders
+without waiting for a timeout.
 """
 
 from __future__ import annotations

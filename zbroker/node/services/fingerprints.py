@@ -1,6 +1,12 @@
-"""Fingerprints of a service's program and `env_file`.
+"""Computes fingerprints, which are short hashes, of a service's program and of its `env_file`.
 
-A node runs `main` in a child process, for the reason that `path_probe` gives. That process has no installed packages.
+A node compares them to notice that a running service's files were edited, or that nodes have different files for one
+service. A *program* is the files that the entry names, with the local modules and scripts that they import or start.
+The result has one fingerprint for each *part* of the service: the program, its native binaries, and the `env_file`.
+
+A node runs `main` in a child process, because a thread that hangs on a dead share could keep the node from ending.
+That process has no installed packages.
+
 Each line of input has the arguments of `fingerprints` as JSON. Each line of output has such a line and its result.
 """
 
@@ -29,7 +35,10 @@ SECRET_BYTES = 2
 SECRET_ROUNDS = 100_000
 MISSING = "missing"
 PROGRAM = "program 2"
-"""The part's name. Raise its number when other files count, or nodes of two versions would seem to differ."""
+"""The name of the program's part. Raise its number whenever the choice of files changes.
+
+Only parts of the same name are compared, so nodes of two versions then do not seem to have different programs.
+"""
 
 
 class _File(NamedTuple):
@@ -73,7 +82,11 @@ def _variables(name: str, file: Path) -> str:
 
 @functools.lru_cache(maxsize=1024)
 def _blind(salt: str, secret: bytes) -> str:
-    """Returns a hash that is slow to try, and so short that many passwords fit. Nodes without keys do not encrypt."""
+    """Returns a hash of an `env_file` from which its passwords cannot be told.
+
+    Fingerprints go to other nodes, unencrypted in a cluster without keys. So the hash is slow to compute, and so short
+    that many passwords have the same one.
+    """
     return hashlib.pbkdf2_hmac("sha256", secret, salt.encode(), SECRET_ROUNDS, SECRET_BYTES).hex()
 
 

@@ -1,8 +1,11 @@
 """Decides from the ends of a service's processes whether the service counts as failing. Times are monotonic seconds.
 
-A scheduled service is failing if its last run has failed. A service that should always run is failing once it has ended
-`FAILING_ENDS` times, until a process has run for long enough. Less time is enough if the last processes ended right
-after their start, as with a wrong password.
+A failing service is reported as a finding. A single crash should alarm nobody, and the finding should not come and go
+with each restart.
+
+A scheduled service is failing if its last run has failed. For a service that should always run, the ends are counted,
+and it is failing from `FAILING_ENDS` ends on. The count returns to 0 once a process has run for `FAILING_WINDOW_S`.
+`RECOVERED_S` is enough if the last processes all ended right after their start, as with a wrong password.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ class Exit(NamedTuple):
 
 
 class History:
-    """The ends of one service that nobody has asked for."""
+    """The ends of one service, apart from the stops that its node or a user has asked for."""
 
     def __init__(self) -> None:
         self.last_exit: Exit | None = None
@@ -83,10 +86,13 @@ class History:
             self.forgive()
 
     def on_standby(self) -> None:
-        """Ends a failure, but keeps the ends. So a service that fails and also moves back and forth is reported."""
+        """Notes that this node no longer runs the service, which ends the failure here.
+
+        The count of ends stays, so that a service which fails and also moves back and forth is still reported.
+        """
         self.is_failing = False
 
     def forgive(self) -> None:
-        """Ends a failure."""
+        """Ends a failure, and resets the count of ends."""
         self.is_failing = False
         self._ends = self._brief_ends = 0

@@ -1,4 +1,4 @@
-"""The last run of each scheduled service, in the data folder, so that a restart neither loses nor repeats a run.
+"""Keeps each scheduled service's last run in the data folder, so that a restart neither loses nor repeats a run.
 
 A file that cannot be read or written is reported, and keeps no service from running.
 """
@@ -54,7 +54,7 @@ class LastRuns:
             self._write(self._runs)
 
     def keep_only(self, names: Collection[str]) -> None:
-        """Forgets all other services, so that a schedule which is put back into the file makes nothing up."""
+        """Forgets all other services. If one is put back later, its runs in between do not count as missed."""
         for name in list(self._runs):
             if name not in names:
                 self.save(name, None)

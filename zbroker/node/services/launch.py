@@ -1,4 +1,8 @@
-"""What a service's process gets: its command line, its environment and its time zone."""
+"""Builds what a service's process is started with: its command line, its environment and its time zone.
+
+It also lists the files that the process needs, so that the node can check that they answer before a start, and can warn
+if other users may write them.
+"""
 
 from __future__ import annotations
 

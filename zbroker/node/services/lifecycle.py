@@ -1,4 +1,22 @@
-"""Decides when one service's process starts and stops, and whether the service fails. It does no I/O.
+"""Decides when one service's process starts and stops, and whether the service counts as failing. It does no I/O.
+
+The service's thread passes in the time, the events of the process, and the `Orders`: what the node wants of the service
+now. It then starts or signals the process as `state` says. The service's *entry* is its section under `services:`.
+
+A `one_of` service is to run on only one node. The controller keeps granting it to that node, and moves it when the node
+falls silent. A node that is cut off does not hear of the move. So its permission is a *lease*, which runs out unless
+further grants renew it. The lease has two deadlines:
+
+- `start_until`: no process is started from then on. This deadline is short, since the service may have moved already.
+- `run_until`: the process is stopped then, and killed `stop_timeout` later. This deadline is longer, so that a few late
+  grants do not interrupt the service.
+
+For example, the last grant sets `start_until` to 102 and `run_until` to 110, and `stop_timeout` is 30 s. A process that
+crashes at 105 is not started again. A process that keeps running gets SIGTERM at 110, and SIGKILL at 140. So a lease
+limits for how long two nodes can both run the service, but does not rule that out.
+
+A service goes from `pending` to `starting` only if `Orders.may_start`, and so never before the end of its last process
+or start was reported. A process that is `stopping` stays so, even if a new lease arrives.
 
 ======== ============================================= ======== ===================================================
 state    on                                            next     effect
@@ -35,8 +53,9 @@ from zbroker.node.services.history import Exit, History
 from zbroker.node.services.schedule import LastRun, Schedule
 
 PAUSE_MAX_S = 30.0
+"""The longest pause before a restart. The pause doubles while the process keeps ending early."""
 START_MAX_S = 30.0
-"""Longer than the disks of a NAS take to spin up."""
+"""A start that takes longer counts as hanging. The disks of a NAS spin up in less time."""
 KILL_MAX_S = 30.0
 """A process that outlasts SIGKILL by so long hangs in a system call."""
 OVERDUE_S = 3600.0
@@ -51,11 +70,12 @@ class Orders(NamedTuple):
 
     Attributes:
         config: None if the files have no entry that this node may run.
-        run_until: the end of a `one_of` service's lease.
-        start_until: until when a `one_of` service may be started.
+        run_until: when a `one_of` service's process has to stop. 0 if the service is not granted to this node.
+        start_until: until when a new process of a `one_of` service may be started.
         is_stopped: whether a user has stopped the service; None until the node knows.
         restarts: how many restarts users have requested.
         schedules_from: until then, scheduled runs wait for the cluster.
+        is_closing: whether the node is shutting down.
     """
 
     config: ServiceConfig | None = None
@@ -122,7 +142,7 @@ class Lifecycle:
         return self.state in ("starting", "running", "stopping")
 
     def kill_at(self, orders: Orders) -> float:
-        """Returns when the processes get SIGKILL, unless a new lease arrives."""
+        """Returns when the processes get SIGKILL; infinity if never. Until the stop begins, a new lease delays it."""
         config = orders.config or self.config
         if config is None:
             return math.inf
@@ -179,12 +199,15 @@ class Lifecycle:
         self._report("service_started", service=self._name, pid=pid)
 
     def on_program_exited(self) -> None:
-        """Notes that only processes which the program has left remain. A later stop interrupts no scheduled run."""
+        """Notes that the program has exited, and has left background processes running.
+
+        A scheduled run is then over, so a later stop of those processes does not count as an interruption.
+        """
         if self.schedule is not None and self.state == "running":
             self._has_run_ended = True
 
     def on_hung(self, now: float) -> None:
-        """Has a process ended that no longer gives signs of life."""
+        """Begins to stop a process that no longer gives signs of life."""
         if self.state == "running":
             self._stop_reason = "hung"
             self._stopped_at = now

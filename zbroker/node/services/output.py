@@ -1,4 +1,9 @@
-"""A service's output: cuts it into lines, keeps the last lines, and limits how many reach the node's log.
+"""Takes a service's output: cuts it into lines, keeps the last lines, and limits how many reach the node's log.
+
+Without the limit, one talkative service would flood the log. The last lines are kept for users who ask why a service
+fails. Some lines are *reports* to the node, in the format of `service_reports`: they say what a bridge moves or waits
+for, what is wrong with a certificate, or that the process is alive. They update this object's state, and are not
+logged.
 
 The work for one read is bounded, since it shares the interpreter with the node's reactor.
 """

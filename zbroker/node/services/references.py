@@ -1,6 +1,11 @@
-"""Decides which programs and modules a service's entry or a script refers to. Pure.
+"""Finds out which programs and modules a service's entry or a script refers to, from their text alone. Pure.
 
-Nodes, `config check` and deployments all ask here. It imports only the standard library, as `fingerprints` does.
+Nodes need this to notice that a service's program was edited. `config check` and deployments ask here too, so that all
+agree on the files of a service. For example, the entry `command: [python3, oven.py]` refers to the file oven.py, and a
+line `import limits` in that file refers to the module `limits`. Nothing is run, so a name that a program computes is
+missed.
+
+This module imports only the standard library, since the child process of `fingerprints` has no other packages.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""Decides when a scheduled service runs, whatever happens to its node, its clock and its entry. It does no I/O.
+"""Decides when a scheduled service runs, also across restarts, jumps of the clock and edits of its entry. No I/O.
+
+Plain cron would skip a nightly backup if the machine was off at that hour. Here, the next run is due at the first time
+of the cron expression after the last run began. So with `0 2 * * *` and a node that was off from Monday noon to
+Thursday noon, one run is due at once, and stands for all three missed runs. A run that was interrupted is repeated, up
+to `ATTEMPTS_MAX` starts. With `catch_up: false`, missed and interrupted runs are not made up.
+
+A run on a clock that was far ahead would block all runs until that time. So if the clock is more than `CLOCK_RESET_S`
+behind the last run, the next run is counted from `LastRun.reset` instead.
 
 Times are seconds since the epoch. Whatever a restart needs is in `Schedule.last`, which the caller stores.
 """
@@ -153,6 +161,7 @@ class Schedule:
             )
 
     def _is_plausible(self, moment: float) -> bool:
+        """Returns whether a time is not before the last run but one, so that the clock may well be right."""
         return self.last.began_before is not None and moment >= self.last.began_before
 
     def _skip(self, due: float, until: float, why: str) -> None:

@@ -1,4 +1,11 @@
-"""All services of one node: the broker's `ServiceHost`. It reloads their entries, and stops them before the node.
+"""Manages all services of one node: creates them from its files, reloads these, and stops the services at the end.
+
+The broker does no I/O, so it reaches the services through the interface `ServiceHost`, which `Supervisor` implements.
+The broker says which services users have stopped, and which `one_of` services the controller has *granted* to this
+node, and until when. It asks for their states and failures. Each service has a thread of its own, to which the
+supervisor only hands new `Orders`.
+
+A reload reads and checks the files on another thread. If they have a mistake, the services go on unchanged.
 
 The reactor's thread calls every method, and none but `close` blocks.
 """
@@ -29,7 +36,10 @@ from zbroker.protocol.messages import ServiceCopy
 from zbroker.protocol.peer_messages import DeclaredService, ServiceReport
 
 CLUSTER_WAIT_S = 120.0
-"""How long scheduled runs wait for the cluster after the node's start. A backup that is made up would fail before."""
+"""The longest time for which scheduled runs wait for the cluster after the node's start.
+
+A backup that was missed is due at once, and would fail while the cluster is not ready.
+"""
 CHECK_TIMEOUT_S = 120.0
 KILL_WAIT_S = 5.0
 """How long a node that stops waits beyond `stop_timeout`. A process that hangs in a system call cannot be killed."""

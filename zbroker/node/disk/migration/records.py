@@ -1,4 +1,6 @@
-"""What the first release wrote in the metadata log, its snapshots and `__groups`, under today's names.
+"""Converts the first release's records of the metadata log and of `__groups`, and its snapshots, to today's fields.
+
+This is a step in the migration of a data folder that zbroker's first release wrote. Each node migrates by itself.
 
 Every function depends on its input alone, so that replicas which were equal are equal afterwards. The first release
 measured ages by the wall clock. They are run times now, and all become 0: nothing expires earlier than it would have.
