@@ -1,4 +1,10 @@
-"""The names in the folder of Parquet files that SQL readers share, and the removal of what it must not keep.
+"""Defines the names in the folder where SQL readers cache topics as Parquet files, and removes outdated files.
+
+A *reader* is a query, a view or the SQL port. The readers of one account share the files, which outlive them. So
+somebody has to remove the files whose records were deleted, erased or compacted away, the leftovers of killed readers,
+and any file when the disk gets full. Both readers and nodes do that with this module.
+
+A *recipe* is a digest of zbroker's version and the topic's schema, which together decide how records are converted.
 
     columns/topics/<topic id>/label                    the cluster's id and the topic's name
     columns/topics/<topic id>/<recipe>/<partition>/<first>_<end>_<oldest>_<newest>[_<erasure>]_<token>.parquet

@@ -1,4 +1,8 @@
-"""The names of the groups that `zbroker notify` keeps beside its `--group`. Pure."""
+"""Recognizes the helper groups that `zbroker notify` keeps beside the group of its `--group`. Pure.
+
+For `--group notify`, they are `notify.followed`, and groups such as `notify.d85eac21471b` that end in 12 hexadecimal
+digits. Users know only the name that they gave, so `named_group` leads from a helper back to that name.
+"""
 
 from __future__ import annotations
 

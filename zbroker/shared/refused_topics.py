@@ -1,6 +1,8 @@
-"""The topic that keeps what another topic has refused, for the MQTT server and for bridges: its name and settings.
+"""Gives the name and the settings of the topic that keeps the messages which another topic has refused. Pure.
 
-It has the rights of its original, and whoever may write the original may create it with these settings. Pure.
+The MQTT server and bridges often cannot tell a sender that its message was refused, for example by a schema or for its
+size. So they store a message for `badges` in `_mqtt.refused.badges` instead, and it is not lost. A right on the
+*original* topic also covers this one, and whoever may write the original may create it with these settings.
 """
 
 from __future__ import annotations

@@ -1,7 +1,12 @@
-"""Kafka's topic configs, and the settings of zbroker that they stand for. The node and the gateway share this. Pure.
+"""Translates between Kafka's topic configs and zbroker's topic settings. The node and the gateway share this. Pure.
 
-A topic's settings decide what happens. Where they do not tell what a client of Kafka has set, the topic keeps that too,
-as its `kafka_configs`: a value that is also the default, one beyond zbroker's bounds, or one without a setting.
+Kafka's tools set configs such as `retention.ms`, and expect to read the same values back. But only a topic's settings
+decide what zbroker does, and a config is mapped to the nearest value of its setting, if it has one. So a topic also
+stores, as its `kafka_configs`, what a Kafka client has set and the settings cannot show: a value that equals the
+default, a value beyond zbroker's bounds, or a config without a setting.
+
+For example, `retention.ms=60000` becomes the setting `retention=1m`. `segment.jitter.ms=5` is stored and described, but
+has no effect.
 """
 
 from __future__ import annotations
@@ -29,8 +34,9 @@ class Config(NamedTuple):
     Attributes:
         allowed: the numbers that Kafka takes, or an expression for the text.
         default: the value of a config without a setting, which says what zbroker does.
-        nearest: the setting's text for Kafka's.
-        write: Kafka's text for the setting's value.
+        setting: the name of zbroker's setting; empty if there is none.
+        nearest: converts Kafka's value to the nearest value that the setting takes.
+        write: converts the setting's value to Kafka's text.
     """
 
     type: int
@@ -161,7 +167,7 @@ def to_configs(settings: TopicSettings) -> dict[str, str]:
 def altered_configs(
     kept: Mapping[str, str], changes: Mapping[str, str | None], before: TopicSettings, after: TopicSettings
 ) -> dict[str, str]:
-    """A topic's `kafka_configs` after a change. A setting that changes by itself takes its config with it.
+    """Returns a topic's `kafka_configs` after a change. A config is dropped if its setting was changed directly.
 
     Raises:
         InvalidSetting: a new value is not allowed.

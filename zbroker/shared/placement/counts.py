@@ -1,4 +1,12 @@
-"""Evens out the nodes' numbers of replicas and of leaderships: first within each topic, then in the whole cluster."""
+"""Evens out the nodes' numbers of replicas and of leaderships: first within each topic, then in the whole cluster.
+
+This is a step of the planner, and works on its `Layout`, the working copy of the plan. A `Draft` is one partition in
+it, and a `Tally` has each node's counts for one topic or for the cluster.
+
+As long as two nodes differ by two or more, the fuller node passes a replica or a leadership to the emptier one. Disks,
+racks or the partitions' other replicas may forbid each direct move. Then a *chain* is tried: with the counts a=3, b=2
+and c=1, a passes one partition to b, and b passes another to c. Evening out the cluster never makes a topic less even.
+"""
 
 from __future__ import annotations
 

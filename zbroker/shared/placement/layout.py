@@ -1,4 +1,13 @@
-"""The planner's working copy of a cluster: where each replica is, what each node has, and which changes are allowed."""
+"""Holds the planner's working copy of a cluster: where each replica is, and which changes are allowed.
+
+The planner's steps try many moves. `Layout` keeps the nodes' counts and bytes up to date with each, and `may_move`
+refuses a move that would fill a disk or increase a partition's *crowding*: how many of its replicas would fail
+together, because they share a machine or a rack.
+
+A partition's *holders* are the nodes that have its records or are getting them already, so that a replica there needs
+no new copy. In a cluster with two racks, the *main rack* is the one with the majority of the voters. Only it can go on
+alone, so it should have `min_insync` replicas of each partition.
+"""
 
 from __future__ import annotations
 

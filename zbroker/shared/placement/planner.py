@@ -10,6 +10,8 @@ The rules, of which none is followed at the cost of an earlier one:
 The planner keeps the replicas that can stay, adds those that are missing, and then improves the layout until no step
 helps. Each step improves one rule and harms no earlier rule, so the search ends, and ends at once on its own result.
 The same input always gives the same plan.
+
+The *main rack* exists only in a cluster with two racks. It has the majority of the voters, so it can go on alone.
 """
 
 from __future__ import annotations

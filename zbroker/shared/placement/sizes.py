@@ -2,6 +2,10 @@
 
 An exchange must be worth its copying, by the margins below. To disturb a cluster that needs no other change, it must be
 worth twice these margins. So partitions can grow a little after a plan without giving the next plan something to do.
+
+This is a step of the planner. For example, node a has replicas of 900 and 800 MiB, and node b has two of 100 MiB. Their
+counts are even, but a's disk fills first. Exchanging the 900 MiB for 100 MiB leaves a with 900 MiB, and b with 1000
+MiB.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 The check of one value cannot be divided, and it runs on the node's only thread. The estimates are in microseconds,
 and come from the slowest inputs that were found for each keyword. Usual values take far less.
+
+A slow check would thus hold up all clients. So there are two guards. `Analysis` refuses a schema that is too large or
+has no bound, and builds a tree of `Cost` objects that mirrors its subschemas. Before a large value is checked,
+`Cost.exceeds` walks the value along that tree, so that the caller can refuse a value that would take too long.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""A schema's fields as columns: their types, titles and units."""
+"""Derives columns from a topic's JSON Schema: each field's type, title and unit, and whether it may be null.
+
+Queries, exports and bridges need one type for each column, and without a schema would have to guess it from the values.
+A schema can allow several types, also through `$ref`, `anyOf` or `enum`. So this module collects the types that a field
+may have, and takes the narrowest column type that holds them all: integers and fractions give `float`, and numbers and
+texts give `json`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Writes a schema that most of some values fit."""
+"""Infers a JSON Schema from a sample of a topic's values, for `zbroker schema infer`.
+
+A schema is meant to keep faulty values out, so it need not accept the whole sample: a type that a field has only rarely
+is left out. For example, if 99 values have a number in `celsius` and one has "n/a", the field becomes a number.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Asks which topics a group's user may not read, without a refusal in the nodes' audit log. Pure."""
+"""Asks which topics a group's user may not read, without a refusal in the nodes' audit log. Pure.
+
+A refused fetch would be logged as a forbidden request. A request for the group's committed offsets instead answers with
+an error for each topic that the user may not read. So it serves as a *probe*, and its offsets are ignored.
+"""
 
 from __future__ import annotations
 

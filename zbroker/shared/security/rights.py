@@ -1,8 +1,12 @@
-"""What a user may do. Pure.
+"""Decides what a user may do in a cluster with keys, and checks that a user's entry is well-formed. Pure.
+
+A *grant* is one name, prefix or filter in a user's list for a right.
 
 A right is given on a name, or on all names with a prefix (`sensors.*`). Rights only allow, and nothing denies. A prefix
-never covers an internal topic, or the forbidden MQTT messages. A right on a topic covers the messages that it has
-refused. The rights `publish` and `subscribe` are given on MQTT filters, and only the MQTT server looks at them.
+never covers an internal topic, or the forbidden MQTT messages. A right on a topic also covers the topic that keeps its
+refused messages, `_mqtt.refused.TOPIC`.
+
+The rights `publish` and `subscribe` are given on MQTT filters, and only the MQTT server looks at them.
 """
 
 from __future__ import annotations
@@ -135,7 +139,9 @@ def describable(user: User) -> Callable[[str], bool]:
 
 
 def may_subscribe(user: User, subject: bytes) -> bool:
-    """Whether a user may read everything that is pushed under a prefix. No topic that `needs_its_name` is.
+    """Returns whether a user may read everything that is pushed under a prefix of subjects.
+
+    A subject begins with `TOPIC/`. Topics for which `needs_its_name` holds are never pushed, so they do not matter.
 
     >>> robot = User(name="robot7", read=("orders", "sensors.*"))
     >>> [may_subscribe(robot, subject) for subject in (b"orders/", b"orders", b"sensors.", b"sensors", b"")]
