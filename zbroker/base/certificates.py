@@ -1,4 +1,8 @@
-"""A server's certificate while the server runs: it takes renewed files, and tells when the certificate ends.
+"""Keeps a running server's TLS certificate up to date, and warns before the certificate expires.
+
+Certificates are renewed every few months, and a restart for that would disconnect all clients. So a thread reads the
+files every second, and new connections get the new certificate. If the new files cannot be used, the former certificate
+stays in use. The warning goes to the node that runs the server, which makes a finding of it, or else to the log.
 
 The MQTT server, the Kafka gateway, `zbroker web`, `zbroker sql` and the console all get their TLS context here.
 """
@@ -23,11 +27,12 @@ from zbroker.errors import ConfigError
 
 LOOK_S = 1.0
 PATIENCE_LOOKS = 30
-"""A renewal may take so long to write both files."""
+"""After so many failed attempts to load changed files, a warning is logged. A renewal writes two files in turn."""
 NOTICE = timedelta(days=14)
+"""How long before a certificate's end the warnings begin."""
 LOG_REMINDER = timedelta(days=1)
 NODE_REMINDER = timedelta(minutes=1)
-"""A report is lost if the pipe to the node is full."""
+"""How often the report to the node is repeated, since a report is lost if the pipe is full."""
 _PEM = re.compile(rb"-----BEGIN (?:TRUSTED |X509 )?CERTIFICATE-----([^-]+)")
 _VERSION_TAG = 0xA0
 _UTC_TIME_TAG = 0x17

@@ -1,9 +1,8 @@
-"""Host names into numeric addresses, the same way for nodes and for clients.
+"""Resolves host names to numeric addresses, in the same way for nodes and for clients.
 
-Owns what a name may stand for: its IPv4 addresses first, link-local ones with their zone, and for `localhost` both
-loopbacks, whatever the system says. `resolve_host` waits for the system's resolver, for half a minute where no name
-server
-answers: only a thread that nobody waits for may call it.
+IPv4 addresses come first, and link-local addresses keep their zone. `localhost` always means both loopback addresses,
+whatever the system says. `resolve_host` blocks, for up to half a minute if no name server answers. So only a thread
+that nobody waits for may call it.
 """
 
 from __future__ import annotations

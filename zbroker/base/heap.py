@@ -19,7 +19,7 @@ INTERVAL_MIN = 5.0
 COLLECTION_PAUSE = 1000
 """After a collection, this many times its CPU time passes before the next, since the process stands still for it."""
 TRIM_PAUSE = 100
-"""The same for returning memory, which takes long only when there is much to return."""
+"""After returning memory, this many times its CPU time passes. It takes long only if there is much to return."""
 GARBAGE_GROWTH = 1.25
 """By how much Python's allocations have to grow before a full collection, which visits every object."""
 

@@ -1,4 +1,8 @@
-"""Which names in an HTTP request's `Host` header mean this machine. Refusing all others prevents DNS rebinding."""
+"""Decides whether the name in an HTTP request's `Host` header means this machine.
+
+Servers refuse other names to prevent DNS rebinding: a foreign web page can point its own name at this machine, and the
+browser then lets the page read the answers. Such a request still has the page's name in `Host`.
+"""
 
 from __future__ import annotations
 

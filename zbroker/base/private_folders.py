@@ -1,4 +1,7 @@
-"""Keeps the folders in which zbroker stores records from other accounts."""
+"""Closes the folders in which zbroker stores records to the other accounts of the machine.
+
+Whoever can read these files could read the records without any key or right.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,22 @@
-"""Encodes and decodes the lines by which a service's process reports to the node that has started it.
+"""Defines how a service's process reports to the node that has started it, and when a service counts as failing.
 
-The node reads the process's standard output, and recognizes these lines by a mark at their beginning. They say whether
-a bridge moves records or waits, what is wrong with a server's certificate, and that the process is alive.
+A process can be in trouble without ending: a bridge may wait for its database for hours. So it writes *reports* to its
+standard output, which the node reads. A report is a line that begins with a *mark*, a prefix that ordinary output does
+not have. It says whether a bridge moves records or waits, what is wrong with a server's certificate, or that the
+process is alive.
+
+A bridge's report has the word `moved` or `exists`, and then these fields between tabs: the bridge's name, the seconds
+and the cause of its wait, its group, the kind and the place of the wait's `Reason`, and the topics that it reads and
+writes. Empty fields at the end are left out. Here, the bridge `hall` has moved nothing, and has waited for 45 seconds
+(<RS> is the byte 0x1E):
+
+    <RS>zbroker-bridge exists hall<TAB>45<TAB>connection refused
+
+A service that should always run is *failing* once its process has ended `FAILING_ENDS` times without a recovery in
+between. It has *recovered* when one process has run for `FAILING_WINDOW_S`, or for only `RECOVERED_S` if the last
+processes all ended within `BRIEF_RUN_S`. So after three crashes at the start, 30 seconds without a crash end the
+failure. After three crashes that each took a minute, five minutes do. `node.services.history` applies this rule. The
+constants are here because the broker and `zbroker notify` need them too.
 """
 
 from __future__ import annotations
@@ -11,26 +26,27 @@ from typing import NamedTuple
 from zbroker.base.wait_reasons import UNKNOWN, Reason
 
 NAME_VARIABLE = "ZBROKER_SERVICE"
-"""Has the service's name."""
+"""The environment variable in which a service's process finds the service's name."""
 FAILING_WINDOW_S = 300.0
-"""A run of this length ends a service's failure."""
+"""A service has recovered once a process has run for this long. Its earlier ends no longer count."""
 BRIEF_RUN_S = 10.0
+"""A process that ends sooner has failed at its start, as with a wrong password."""
 RECOVERED_S = 30.0
-"""If the last `FAILING_ENDS` runs were shorter than `BRIEF_RUN_S`, as with a wrong password, this length is enough."""
+"""Replaces `FAILING_WINDOW_S` if the last ends, up to `FAILING_ENDS` of them, all came within `BRIEF_RUN_S`."""
 FAILING_ENDS = 3
-"""So many ends are a failure, unless the service has recovered in between."""
+"""A service is failing once its process has ended so many times without a recovery in between."""
 REPORTS_VARIABLE = "ZBROKER_SERVICE_REPORTS"
-"""Is set if the node reads the process's standard output, and wants reports."""
+"""The environment variable that the node sets if it reads the process's standard output, and wants reports."""
 MARK = b"\x1ezbroker-bridge "
 CERTIFICATE_MARK = b"\x1ezbroker-certificate "
 SIGN_OF_LIFE = b"\x1ezbroker-alive"
-"""A process that has written this line has to repeat it."""
+"""A process that has written this line once has to repeat it within each `HUNG_S`."""
 HUNG_S = 60.0
 """After so long without its next sign of life, a process is restarted."""
 WAITING_MAX_S = 300
-"""A wait of this length is a finding. The restart of a database or a NAS takes less."""
+"""A bridge that has waited for this long causes a finding. The restart of a database or a NAS takes less."""
 CAUSE_MAX = 400
-"""Characters of a wait's cause."""
+"""The length at which a wait's cause, or a certificate's problem, is cut off."""
 
 
 class Wait(NamedTuple):
@@ -38,7 +54,7 @@ class Wait(NamedTuple):
 
     Attributes:
         cause: the error's own text, which may have anything in it. Only administrators see it.
-        reason: the same for findings and notifications.
+        reason: the cause as one of a few fixed sentences, which is safe to show in findings and notifications.
     """
 
     seconds: int
@@ -95,7 +111,10 @@ def encode_certificate_report(problem: str) -> bytes:
 
 
 def decode_certificate_report(line: bytes) -> str | None:
-    """Returns the clause in a line, behind a gateway's signs of life; None for any other line."""
+    """Returns the certificate's problem in a line; None for any other line.
+
+    A gateway writes dots without a newline as its signs of life, so the line may begin with some.
+    """
     line = line.lstrip(b".")
     if not line.startswith(CERTIFICATE_MARK):
         return None

@@ -2,6 +2,9 @@
 
 A program sees only whole messages, and the kernel's buffers hide megabytes. Only Linux is asked: on other systems a
 connection never shows progress, and a caller's timeouts count from its last whole message.
+
+On a slow link, one large message can take longer than any sensible timeout. With this module, a caller can count its
+timeout from the last progress instead, and so does not give up a connection that is still moving data.
 """
 
 from __future__ import annotations

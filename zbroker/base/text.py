@@ -1,4 +1,8 @@
-"""Users' text in logs, on terminals and in suggested commands, where it has to stay text; counts and sizes. Pure."""
+"""Escapes text for logs and terminals, quotes it in suggested commands, and formats counts and sizes. Pure.
+
+Names and values come from users. Printed as they are, they could forge a line of a log, control a terminal, or run as
+shell code when somebody pastes a suggested command.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A monotonic clock for leases. It counts the time in which the machine sleeps, since a lease expires then too."""
+"""Provides a monotonic clock that goes on while the machine is suspended, for timing leases.
+
+Another machine ends a lease by its own clock. With `time.monotonic`, which stands still during a suspension on Linux, a
+process would wake up and take its expired lease for valid.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What tells a machine from its clone, and a file from its copy. Only facts that survive a reboot are given.
+"""Reads facts that tell a machine from its clone, and a file from its copy. Only facts that survive a reboot count.
+
+If a disk is cloned, an id that is stored in a file exists twice. Its owner can notice that by storing these facts
+beside the id, and comparing them later.
 
 A host name and a machine id are on the disk, so clones share them. A device number can change at any boot.
 """

@@ -1,4 +1,6 @@
-"""Commands on Windows, where a Job Object holds a process with all of its descendants.
+"""Runs the commands of `children.Keeper` on Windows, so that none outlives the process that has started it.
+
+A *job* here is a Job Object of Windows, which holds a process with all of its descendants.
 
 Each command is in two jobs. Its own job is for killing it. The keeper's job is closed by the system when this process
 ends in any way, which kills all that is left.

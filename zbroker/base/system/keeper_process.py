@@ -1,4 +1,7 @@
-"""The program behind `children.Keeper`. It is run as a script, and imports only the standard library.
+"""Runs commands for `children.Keeper`, and kills them and their descendants when the program that wanted them ends.
+
+That program is the *owner*, such as a node with services. It cannot clean up after `kill -9`, so this separate process,
+the *keeper*, does. It is run as a script, and imports only the standard library.
 
 The keeper forks a *guard* for each command. The guard starts the command, and reports its end. On Linux both are
 subreapers, so a descendant that loses its parent becomes their child, whatever session or process group it has made.

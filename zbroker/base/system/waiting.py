@@ -1,4 +1,10 @@
-"""What an event loop waits with. Windows can wait only for sockets: neither for a pipe, nor for another selector."""
+"""Provides what an event loop waits with, in the same form on each operating system.
+
+`Waker` lets another thread end a wait. `Descriptors` waits for many descriptors, with the methods of `select.epoll`. An
+`InnerSelector` is a selector that is itself registered in `Descriptors`, so that one part of a program can manage
+sockets of its own. Windows can wait only for sockets, and neither for a pipe nor for another selector. So there, these
+classes are built from socket pairs and `select.select`.
+"""
 
 from __future__ import annotations
 
