@@ -1,4 +1,10 @@
-"""What one cell of a CSV file looks like, and the spellings of numbers. Pure."""
+"""Classifies one cell of a CSV file by its spelling, and rewrites a number in it as JSON. Pure.
+
+CSV has no types, and numbers are spelt differently by country and by device: `1.234,5`, `1,234.5` and `+ 01234.5` are
+the same number. Other digits, such as the id `007`, must stay text. One cell cannot always tell: `1.234` may have a
+decimal point or a separator of thousands. So `kind_of` returns a `Kind` that keeps such doubts, and `columns` decides
+from all cells of a column. A *mark* is the decimal separator, `.` or `,`.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +28,7 @@ class Kind(Enum):
     """A number only with a decimal point: `1.5`, `1,234.5`."""
     COMMA = auto()
     POINT_OR_GROUP = auto()
-    """`1.234`"""
+    """`1.234`, whose point may be the decimal mark or may separate thousands."""
     COMMA_OR_GROUP = auto()
 
 

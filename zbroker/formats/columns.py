@@ -1,7 +1,15 @@
-"""What the columns of a CSV file hold, and their cells as JSON. Pure.
+"""Decides whether each column of a CSV file holds text, numbers or booleans, and converts its cells to JSON. Pure.
 
-A column's type comes from all cells that were observed before it is decided. Numbers keep their digits, since they
-never pass through a float. Cells are handled a column at a time, as one text where they all have the usual form.
+A field should have the same type in all records, so a cell is not converted by itself. `Column.observe` counts the
+kinds of the cells, `decide` settles the type and the *mark*, which is the decimal separator, and `to_json` converts. A
+type that is decided stays. Options and the topic's schema can state it in advance.
+
+In general, most cells win, and the others become *problems*: messages by line, for which their rows are refused. So
+`1,5`, `2`, `n/a`, `ERR` gives 1.5, 2, null and a problem. But a single code such as `007` keeps the whole column as
+text, since a number would lose its zeros.
+
+Numbers keep their digits, since they never pass through a float. For speed, a column's cells are handled as one joined
+text if they all have the usual form.
 """
 
 from __future__ import annotations
@@ -176,7 +184,7 @@ class Column:
             )
 
     def _common_kind(self, joined: str) -> Kind | None:
-        """What plain numbers all count as."""
+        """Returns the one kind that all cells of a joined column count as, or None unless they are plain numbers."""
         mark = next((mark for mark in MARKS if mark in joined), None)
         return (MARKS[mark] if mark else Kind.INTEGER) if _are_plain(joined, mark) else None
 
@@ -211,7 +219,7 @@ class Column:
             self.mark = "."
 
     def problems(self) -> dict[int, str]:
-        """The first of each sort among the observed cells, by line."""
+        """Returns the problems by line, for the first observed cell of each kind that does not fit the column."""
         found: dict[int, str] = {}
         for line, cell in self._first.values():
             self.to_json([cell], [line], found)

@@ -1,7 +1,12 @@
-"""Layouts of a CSV file that can mean two things. Pure.
+"""Notices when the first rows of a CSV file can be read in two ways, so that the user is asked. Pure.
 
-A layout is refused if it is probably misread, and gets a note if it may as well be an ordinary table. Both name the
-options that settle it.
+`csv_layout` guesses the delimiter and the header, and a wrong guess would silently store wrong records. For example, in
+a column with the cells `temp`, `°C`, `21.5` and `21.7`, the second cell may be a unit, the real name, or data. If a
+guess is probably wrong, the input or the doubtful rows are refused. If it may as well be right, the user gets a note.
+Both name the options that settle the question.
+
+A *value* here is a cell that is a number, digits or a time, and a *word* is any other cell that is not missing. The
+*body* is the rows below the header.
 """
 
 from __future__ import annotations

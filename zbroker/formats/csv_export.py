@@ -1,4 +1,9 @@
-"""A CSV export with an end. Its rows wait in a temporary file, because the last record may still add a column."""
+"""Holds back the rows of a CSV export until its end, so that the header can have a column for every field.
+
+A CSV header comes first, but a field may first appear in the last record. If `zbroker consume --csv` has an end, its
+rows therefore wait in a temporary file. They are stored in *pieces*, each with its partition and with the number of
+columns at that time. `release` yields the header, and then the rows, padded with empty cells to the final width.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +37,7 @@ class CsvExport:
         self._file = tempfile.SpooledTemporaryFile(MEMORY_BYTES)  # noqa: SIM115
         self._pieces = 0
         self._dropped: dict[TopicPartition, int] = {}
-        """By partition, the number of pieces among which its rows do not count."""
+        """By partition: its rows in the pieces before this number are left out."""
         self._header_width: int | None = None
 
     def __call__(self, records: Iterable[Record]) -> bytes:

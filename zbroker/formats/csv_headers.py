@@ -3,6 +3,10 @@
 Such a row must end the load. If it were skipped as a bad row, the rows below it would get the first table's names.
 But a bad row of data must not pass for a header, so it takes two signs: a name of the first header, an empty line
 above the row, or a word in a column of numbers or times. And the rows below it must fit it.
+
+For example, below a table with the header `time,temp`, the row `time,pressure` has two signs: the name `time`, and
+words in columns of times and numbers. The row `10:05,ERR` is only a bad row. A repetition of the first header, as in
+files that were joined, is not a second header.
 """
 
 from __future__ import annotations

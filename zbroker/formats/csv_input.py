@@ -1,4 +1,13 @@
-"""The rows of a CSV file as records whose values are JSON objects. Pure."""
+"""Reads a CSV file for `zbroker produce --csv`, and turns each row into a record with a JSON object. Pure.
+
+`csv_layout` finds the delimiter and the header, and `columns` decides each column's type. A file can be read twice:
+`check` first sees all cells and finds the bad rows, before anything is sent, and `read` then makes the records. A pipe
+can be read only once, so a column gets its type from the first rows in which it has values.
+
+The text arrives in chunks of any size, and is converted in *blocks* of rows, a column at a time. A block of regular
+rows takes a fast path, and any other is parsed row by row. A bad row becomes a *problem*, a message under its line
+number, and the caller decides whether to stop or to skip it. `BadInput` ends the whole reading.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,18 @@
-"""Finds the delimiter and the header in the first lines of a CSV file. Pure."""
+"""Finds the delimiter and the header in the first lines of a CSV file. Pure.
+
+Files from spreadsheets and instruments often have a title or settings above the header, and units below it. Unless
+options say otherwise, the lines are split with each of `DELIMITERS`. For each, the header is as a rule the first row
+that is as wide as the table. The delimiter wins with which that header has several names, looks like no data, and fits
+most rows. In this file, that is `;` with the header in line 2:
+
+    Oven 3, May
+    time;celsius
+    10:00;81,5
+    10:01;82,0
+
+Excel's line `sep=;`, the TOA5 files of data loggers and R's row names are recognized too. A wrong guess would silently
+give wrong records, so a doubtful one is refused or gets a note that names the option to use.
+"""
 
 from __future__ import annotations
 

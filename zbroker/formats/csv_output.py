@@ -1,4 +1,9 @@
-"""Records as CSV that a spreadsheet can open safely. Pure."""
+"""Writes records as CSV for `zbroker consume --csv`, with a column for each field of their values. Pure.
+
+Anybody who can write a record can put a formula into it, which a spreadsheet would run when the export is opened. So
+such a text gets an apostrophe in front. The header is written with the first records. A field that appears later is
+left out with a warning, unless `csv_export` holds all rows back.
+"""
 
 from __future__ import annotations
 

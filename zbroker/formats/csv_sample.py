@@ -1,4 +1,8 @@
-"""The first rows of a CSV file, and whether a row looks like names or like data. Pure."""
+"""Parses the first rows of a CSV file, and tells whether a row looks like column names or like data. Pure.
+
+The search for a file's header builds on these tests. They go by two observations: a name is hardly ever a number or a
+time, and data recurs within a column while a name does not.
+"""
 
 from __future__ import annotations
 

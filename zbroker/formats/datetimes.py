@@ -1,4 +1,8 @@
-"""Parses dates and times, for options, files and the fields of values. Pure."""
+"""Parses dates and times in ISO 8601 and as people write them, for options, files and the fields of values. Pure.
+
+`03/04/2026` may be in March or in April, and is never guessed: it raises `AmbiguousDate`, unless a `DateOrder` has
+learnt the order from other dates of the same input, such as `14/03/2026`. With points, the day comes first.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decimals are stored as JSON strings, so that no digit changes. A header tells a table's decimals from text. Pure."""
+"""Writes and reads the header that says which fields of a record are exact decimal numbers. Pure.
+
+A stream app stores a `Decimal` as a JSON string, such as "19.90", so that no digit changes. A reader such as the SQL
+bridge could not tell that from a text. So the rows of an app's table or of a view list such fields in a header.
+"""
 
 from __future__ import annotations
 

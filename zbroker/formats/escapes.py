@@ -1,4 +1,7 @@
-"""Escapes in both directions: those that people type, and those for what a terminal must not get. Pure."""
+"""Reads the backslash escapes that people type in options, and escapes a record's bytes for a terminal. Pure.
+
+A terminal acts on control characters, so a record that was printed as it is could change or hide what the user sees.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The fields of a value in JSON, MessagePack or Protobuf, for filters and plots. Pure.
+"""Finds the fields of a value in JSON, MessagePack or Protobuf, and reads them as numbers or times. Pure.
+
+Filters, the console's plots and `zbroker notify` use this to look at values of any shape.
 
 `oven.celsius` names a field inside another, and `joints.0` the first item of a list. A value that is no object, such as
 `21.5`, has the one field `value`. It can also be called `_value`, as in exports.
@@ -20,10 +22,13 @@ from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE, escaped_text
 from zbroker.protocol.messages import TopicSchema
 
 DECODED_BYTES_MAX = 256 << 10
-"""Of a larger value only the wanted fields are decoded, up to this size each: every few bytes can become an object."""
+"""Of a larger value, only the wanted fields are decoded, and only those up to this size.
+
+That bounds the memory, since every few bytes of a value can become a Python object.
+"""
 NAME_MAX = record_json.NAME_MAX
 DEPTH_MAX = 4
-"""Of the fields that are listed."""
+"""The most levels of nested objects that `flatten` lists."""
 MISSING: Any = object()
 WHOLE = "value"
 

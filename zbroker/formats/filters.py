@@ -1,4 +1,6 @@
-"""The filter language, such as `celsius > 90 and sensor = "oven-1"`. Pure.
+"""Parses a filter such as `celsius > 90 and sensor = "oven-1"` into a function that tests a record. Pure.
+
+Users of `zbroker web` and of the console give such filters to select records. The grammar is:
 
     filter     = all { "or" all }
     all        = one { "and" one }
@@ -6,7 +8,8 @@
     test       = ("=" | "!=" | "<" | "<=" | ">" | ">=" | "contains") literal | "in" "(" literal { "," literal } ")"
                | "exists"
 
-There are no patterns and no arithmetic, so a comparison costs at most one pass over a field.
+There are no patterns and no arithmetic, so a comparison costs at most one pass over a field. That matters
+because the server runs its clients' filters. Every test of a missing field is false, even `!=`.
 """
 
 from __future__ import annotations

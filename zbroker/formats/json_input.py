@@ -1,4 +1,9 @@
-"""JSON objects as records: one on each line, indented, or in a list of any length. Pure."""
+"""Reads JSON objects for `zbroker produce --jsonl`, and turns each into a record with that object as its value. Pure.
+
+The objects may stand one on each line, be indented, or be in a list of any length. Options can name the fields that
+give a record's key and time. An object that cannot be used becomes a *problem*, a message under its line number, and
+the caller decides whether to stop or to skip it. `check` finds the problems without making records.
+"""
 
 from __future__ import annotations
 

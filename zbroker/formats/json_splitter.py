@@ -1,4 +1,12 @@
-"""Cuts a stream of JSON into objects, for `--json` and `--jsonl`: one on each line, indented, or in a list. Pure."""
+"""Cuts a stream of JSON into objects, for `produce --json` and `--jsonl`. Pure.
+
+The objects may stand one on each line, be indented over several lines, or be the elements of a list. The input may be
+an endless pipe or larger than the memory, so it arrives in chunks, and each object is returned once it is complete. A
+bad object does not end the stream: it becomes a *piece* with a problem, and the splitter looks for the next object.
+
+Lines that are each one object take a fast path. An unfinished object is not parsed again from its start for each chunk.
+Its *outline* stands in for the text so far: a short text that leaves the parser in the same state.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,13 @@
-"""Decides which record is a key's last value if the key has results of windows. Pure.
+"""Decides which record is a key's last value if the key's records are results of a stream app's windows. Pure.
+
+`zbroker web` and ZeroMQ bridges give a new subscriber each key's last value, which should be its current result.
 
 A late record corrects an old window, so the record that was written last need not be of the newest window. The last
 value is the row with the highest timestamp. Any record that is no window's result replaces all of its key's windows.
+
+For example, after results for 10:00 and 10:05, a correction for 10:00 leaves 10:05 as the last value. If 10:05 is then
+*withdrawn*, which removes its row, the corrected 10:00 takes its place. For that, a few earlier windows of each key are
+kept, if their headers say that rows may be removed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,12 @@
-"""A value in the JSON of a page, and its way back when that page is posted. Pure.
+"""Converts a record's value to the JSON that `zbroker web` shows, and says whether that JSON loses anything. Pure.
 
-`value` has the content. Where a JSON parser would lose what was stored, the stored bytes are beside it.
+A *page* is one HTTP reply with records. Its field `value` has each value's content as standard JSON, also if the value
+is stored as MessagePack or Protobuf. But a client may post the page to another topic, and should then store the same
+bytes. A browser turns `1.10` into 1.1, and JSON has no NaN. So in such cases the page also has the stored bytes:
+
+    {"value": 1.1, "value_text": "1.10"}
+
+When a page is posted, `is_shown_as` checks that these bytes still match `value`, which the client may have edited.
 """
 
 from __future__ import annotations
@@ -16,9 +22,9 @@ from zbroker.formats.values import MESSAGEPACK_MAPS, UNREADABLE
 from zbroker.protocol.messages import TopicSchema
 
 DEPTH_MAX = 200
-"""Levels of a value. Parsers that are to read it have limits too."""
+"""The most levels of nesting in a value that is shown as JSON. The clients' parsers have limits too."""
 CONVERTED_BYTES_MAX = 1 << 20
-"""Of a value that has to be decoded to become JSON. Every few bytes can become an object."""
+"""The largest value that is decoded to become JSON. Every few bytes of it can become a Python object."""
 
 _BRACE = ord("{")
 _STRING = re.compile(rb'"(?:[^"\\]++|\\.?)*+"?', re.DOTALL)

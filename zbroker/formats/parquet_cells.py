@@ -1,4 +1,7 @@
-"""The cells of a Parquet column as values that msgspec writes as JSON. Pure.
+"""Converts the cells of a Parquet column to values that msgspec can write as JSON, for `produce --parquet`. Pure.
+
+JSON lacks many of Parquet's types. Times and durations become text in ISO 8601, UUIDs become text, and decimals become
+numbers with all their digits. A *leaf* is a column as Parquet stores it, of which a struct has one for each field.
 
 Arrow turns times into text, since Python's own types have no nanoseconds. Nested columns are converted a level at a
 time, so that their items get the same forms.
@@ -26,7 +29,7 @@ from zbroker.formats.values import UNREADABLE, standard_json
 UTC_TIME = "UTC_TIME"
 """The stored type of Spark's times, which are in UTC although Arrow gives them no zone."""
 ZONED_TIME = "ZONED_TIME"
-"""The same for other INT96 times whose zone is only in the file's metadata."""
+"""The stored type of other INT96 times that are in UTC, as only the metadata of Arrow or pandas show."""
 
 _DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 _INTERVAL = struct.Struct("<III")
@@ -50,7 +53,10 @@ class ParquetColumn:
     is_text: bool = False
 
     def as_compared(self) -> ParquetColumn:
-        """Returns the conversion that `--once` compares. Stored checksums rest on it, so it must never change."""
+        """Returns this column's conversion in the form from which `produce --once` computes its checksums.
+
+        A load stores these checksums to recognize the rows that it has sent. So this form must never change.
+        """
         stored_types = tuple("NONE" if kind == ZONED_TIME else kind for kind in self.stored_types)
         return replace(self, stored_types=stored_types, is_text=False)
 

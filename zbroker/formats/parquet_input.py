@@ -1,6 +1,11 @@
-"""The rows of a Parquet file as records whose values are JSON objects.
+"""Reads a Parquet file for `zbroker produce --parquet`, and turns each row into a record with a JSON object.
 
-In an export of `consume` or `query`, the records' own columns become keys, times and headers again.
+Each column becomes a field, and options can name the columns that give a record's key and time. `check` finds the bad
+rows before anything is sent, and `read` then makes the records. A bad row becomes a *problem*: a message under its
+number.
+
+A file that `zbroker consume` or `zbroker query` has exported is recognized by its *own columns*, such as `_key` and
+`_timestamp`. These do not become fields, but keys, times and headers again, so that an export can be loaded back.
 """
 
 from __future__ import annotations
@@ -129,7 +134,10 @@ class ParquetReader:
             self.times.check_all(self._time_texts(cells, rows), None, rows.lines, rows.problems)
 
     def read(self) -> Iterator[tuple[Rows, bytes]]:
-        """Yields the records in parts, each with its content as text, which does not depend on how it was saved."""
+        """Yields the records in parts, each with a text of its content, from which `--once` computes a checksum.
+
+        That text does not depend on how the file was saved.
+        """
         for numbers, batch in self._file.batches():
             yield self._records(numbers, batch)
 

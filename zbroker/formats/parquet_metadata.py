@@ -1,4 +1,6 @@
-"""What pandas, Arrow and Spark say about a Parquet file's columns beyond their stored types. Pure.
+"""Reads what pandas, Arrow and Spark say about a Parquet file's columns beyond their stored types. Pure.
+
+Without this, loading the file would lose a named index of pandas that no column stores, and the zone of some times.
 
 Other programs copy such metadata while they change the columns, so metadata that do not fit are ignored.
 """

@@ -1,7 +1,7 @@
-"""Records as a Parquet file.
+"""Writes records as a Parquet file for `zbroker consume --parquet`, with a typed column for each field.
 
-Its schema is fixed before its first row, but a field may first appear, or first be a fraction, in the last record. So
-rows wait in a temporary file until all are known. Memory holds one row group.
+The file's schema is fixed before its first row, but a field may first appear, or first be a fraction, in the last
+record. So rows wait in a temporary file until all are known. Memory holds one row group.
 """
 
 from __future__ import annotations

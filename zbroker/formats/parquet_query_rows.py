@@ -1,7 +1,17 @@
-"""Makes records again of the rows of `query "select * …" --parquet`. Pure.
+"""Turns the rows that `zbroker query "select * …" --parquet` has written back into records. Pure.
 
-The columns decide what a record has, since the query may have added, replaced or excluded some. `_raw` only tells how
-an unchanged field was written: whether it was absent or null, an object or a string, 20 or 20.0.
+Users copy or repair a topic by querying it into a Parquet file, and loading that file with `zbroker produce`. Its
+reader, `parquet_input`, calls this module. Read as an ordinary table, the file would give other records than the topic
+had: the query's own columns, such as `_offset`, would become fields, 20 would become 20.0, and a list would become a
+text.
+
+The columns decide which fields a record gets, since the query may have added, replaced or excluded some. The column
+`_raw` has the original value, and only tells how an unchanged field was written: whether it was absent or null, an
+object or a string, 20 or 20.0. The values in `_misfits` are put back as fields. For example:
+
+    _raw    {"t": 20, "tags": ["a"], "unit": "C"}
+    cells   t = 20.0, tags = the text ["a"], unit = "K" (changed by the query), door = null
+    record  {"t": 20, "tags": ["a"], "unit": "K"}
 """
 
 from __future__ import annotations
@@ -26,7 +36,7 @@ _ZBROKER_HEADERS = ("zbroker.", "zbroker-")
 
 
 def query_columns(schema: Any) -> set[str]:
-    """Returns the columns of a query's rows that are no fields. Any other file has no such columns."""
+    """Returns those columns of a query's file that are no fields; an empty set if no query has written the file."""
     types = dict(zip(schema.names, schema.types, strict=True))
     # An export of `consume` may have fields with these names, but never with these types.
     has_bytes = any(types.get(name) in (pa.binary(), pa.large_binary()) for name in ("_raw", "_raw_key"))
@@ -53,6 +63,8 @@ def restored_fields(sent: set[str], cells: dict[str, Any], raw: bytes | None, mi
 
     Args:
         sent: the fields of `sent_columns`.
+        cells: the row's values by field.
+        raw, misfits: the row's `_raw` and `_misfits`, if it has them.
     """
     written = raw_object_of(raw) if raw else None
     fields = {}

@@ -1,7 +1,9 @@
 """Recognises the folders of Delta, Iceberg and Hudi tables, and refuses those whose files are not the table's rows.
 
 These formats keep replaced and uncommitted files beside the others, and only their logs tell them apart. This module
-never chooses among the files. It reads just enough of a log to prove that all of them count, and refuses if it cannot.
+never chooses among the files. It reads just enough of a log to prove that all of them *count*, which means that their
+rows are the table's current rows, and refuses if it cannot. Otherwise, `zbroker produce --parquet FOLDER` would
+silently load rows that were deleted or replaced.
 """
 
 from __future__ import annotations

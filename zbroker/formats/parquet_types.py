@@ -1,4 +1,10 @@
-"""The types that a column of an exported Parquet file can have, and how a field's JSON becomes a cell. Pure."""
+"""Chooses the type of a column in an exported Parquet file, and converts a field's JSON to cells of that type. Pure.
+
+A field's values may differ in type, and a column has one. `preferred_types` are tried first, against all values. If
+none holds them all, `plain_type` chooses by the values' *kinds*: boolean, integer, float, text, and `long` for an
+integer that a double would round. Integers and floats give doubles, but longs and floats give text, so that no digit is
+lost.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,12 @@
 r"""Records as bytes: how `produce` reads them from standard input, and how `consume` writes them to standard output.
 
-Pure. With `--json`, whatever `consume` writes, `produce` reads back without a loss: text stands for its UTF-8, other
+Pure. A record is either a line, perhaps with a key before a separator, or a JSON object.
+
+With `--json`, whatever `consume` writes, `produce` reads back without a loss: text stands for its UTF-8, other
 bytes are `{"base64": …}`, and `null` is a tombstone or a record without key.
+
+`produce --json` also takes the records of a *page*, which is an HTTP reply of `zbroker web`. There, `value` may be any
+JSON, and a field such as `value_text` beside it may have the exact stored bytes.
 """
 
 from __future__ import annotations
@@ -239,7 +244,7 @@ def _decode_record(line: bytes, schema: TopicSchema | None) -> tuple[JsonRecord,
 
 
 def _value_of(record: PageRecord, schema: TopicSchema | None) -> bytes | None:
-    """Returns the bytes to store. Those that came with a page count if they mean `value` in this topic."""
+    """Returns the bytes to store: a page's exact bytes if they still match `value`, and else `value` encoded."""
     content = bytes(record.value)
     if is_deeper(content, DEPTH_MAX):
         raise ValueError(f"value: nested too deeply, more than {DEPTH_MAX} levels")

@@ -1,4 +1,9 @@
-"""Records as rows of a table: their own columns, and one for each field of the value. Pure."""
+"""Turns a record into a table's row for the exports to CSV and Parquet. Pure.
+
+A row has the record's *own columns*, such as `_key` and `_offset`, and a column for each field of the value. A field
+with the name of an own column gets the prefix `value.`. Cells stay raw JSON, so that numbers keep their digits, and
+`kind_of` tells which type of column each cell needs.
+"""
 
 from __future__ import annotations
 

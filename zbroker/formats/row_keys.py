@@ -1,4 +1,9 @@
-"""The keys of rows whose key field is a number: `1.0` gives the key `1`, as in stream apps. Pure."""
+"""Spells a row's key as an integer if its key field is a whole number: `1.0` gives the key `1`. Pure.
+
+Programs such as pandas write the same id as `1` in one file, and as `1.0` in the next. As bytes, these would be two
+keys, perhaps in two partitions. Stream apps spell their keys by the same rule. The caller can keep the input's
+spelling, for a topic that already has keys such as `1.0`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,16 @@
-"""The times of rows, as ms since the epoch. What could mean two times is refused. Pure."""
+"""Reads the times in a file's rows as milliseconds since the epoch, for `zbroker produce --time-field`. Pure.
+
+A wrong guess would silently store records under wrong times. So a text that could mean two times is refused, with the
+option that settles it:
+
+- A time without a zone needs `--time-zone`.
+- `03/04/2026` needs `--time-format`, unless other rows show whether the day or the month comes first.
+- A number's unit is told from its digits: 10 for seconds, 13 for ms, and so on. Any other needs `--time-format`.
+- The hour that is repeated when summer time ends needs `--in-order`. A key's rows then belong to the second pass of
+  that hour from the row on whose time does not advance.
+
+Blocks of plain ISO times or whole numbers take a fast path.
+"""
 
 from __future__ import annotations
 

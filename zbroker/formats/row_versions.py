@@ -1,15 +1,25 @@
-"""A window's result or a table's total is a row, and a later result with the same id is a new version of that row.
+"""Defines the headers that make a record a version of a table's row, and chooses each row's newest version.
 
-This module owns the headers of rows, and chooses the newest version among records. Within a partition, the newest
-version is the last. Between partitions, as after partitions were added, it is the version that arrived last.
+A stream app's result, such as a window's total, can be corrected later, but a log is only appended to. So the result is
+a *row* with an id in a header, and a later record with the same id is a new version of that row. Queries and exports
+must show only the newest version, or they would count a result twice. Within a partition, the newest version is the
+last. Between partitions, as after partitions were added, it is the version that arrived last.
 
-A record can also remove rows, as a session does that has grown. It then counts as a version of each of those rows, in
-which the row is absent. So a later version brings the row back, and a record that names its own row only withdraws it.
+A record can also remove rows, as when a session window grows and takes in other sessions. It then counts as a version
+of each of those rows, in which the row is absent. So a later version brings the row back, and a record that names its
+own row only withdraws it. Of these records, a reader shows only the one at offset 3:
 
-Before its records from `.to_table()`, a key may have updates from `.to()`, which have no id. Such an update is replaced
-by the next record with its key, or in a table of windows with its key and its timestamp. A record without an id that no
-table record with its key follows is never replaced, so a writer affects only its own keys. If a key has one row, a
-plain tombstone counts as the table record that withdraws that row.
+    offset  row  replaces
+    0       a
+    1       a              a new version of a
+    2       b
+    3       c    a b       c takes the place of a and b
+
+An app may have written *updates* with `.to()`, which have no id, before it was changed to `.to_table()`. Such an update
+is replaced by the next record with its key, or in a table of windows with its key and its timestamp. For that, readers
+give it an *implied* id. A record without an id is replaced only if a *table record*, one from `.to_table()`, follows
+with the same key. So a writer affects only its own keys. If a key has one row, a plain tombstone counts as the table
+record that withdraws that row.
 """
 
 from __future__ import annotations
@@ -56,7 +66,10 @@ NO_PERIODS = "all"
 NULL_KEY = "\uffffnull".encode()
 """The key of the group that nulls form. A compacted topic needs a key, and Unicode keeps U+FFFF out of texts."""
 FAILED_HEADER = "zbroker.error"
-"""A record that was set aside keeps its headers, and is no row: a later failure must not hide it."""
+"""Marks a record that was set aside after an error.
+
+Such a record keeps its other headers, but counts as no row. Otherwise a later failure of the same row would hide it.
+"""
 IMPLIED = "~"
 """Begins the id that readers give to a record without an id in a table."""
 SPELT_KEY_MAX = 32

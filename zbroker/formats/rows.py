@@ -1,4 +1,9 @@
-"""What the readers of CSV, JSON Lines and Parquet are told, and what they give. Pure."""
+"""Defines what the readers of CSV, JSON Lines and Parquet share: their options, their results and their errors. Pure.
+
+`zbroker produce` gives a reader the `ReadOptions`, and gets `Rows`: many records at a time, as parallel lists. A row
+that cannot become a record is a *problem*, a message under its line number, so that the caller can stop there or skip
+it. `BadInput` is for a fault after which nothing more can be read.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +112,10 @@ class Rows:
                 start = bisect_right(self.lines, line)
 
     def by_line(self, lines: Sequence[int]) -> Iterator[Rows]:
-        """Yields the parts of rows that are numbered by their indexes in `lines`. A line can have several objects."""
+        """Yields these rows with real line numbers, given that they are numbered by indexes into `lines`.
+
+        A line of JSON can have several objects, so good and bad objects can share a number, and are yielded separately.
+        """
         if not self.problems:
             yield replace(self, lines=lines)
             return

@@ -1,4 +1,8 @@
-"""The columns of a block of records. Exports work by column, since Python is slow to visit each cell. Pure."""
+"""Turns rows of raw JSON fields into columns, for the exports to CSV and Parquet. Pure.
+
+Python is slow to visit each cell. So a column is one `bytes` object, with its cells joined by `SEPARATOR`, which an
+export can search and convert in a few calls. The rows `{"a": 1}`, `{}` and `{"a": 2}` give `a` the cells 1, null and 2.
+"""
 
 from __future__ import annotations
 

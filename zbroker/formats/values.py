@@ -1,6 +1,8 @@
-"""What the bytes of a value mean. Pure.
+"""Decides what the bytes of a record's value mean, so that all readers of fields agree on it. Pure.
 
-The first row that applies decides:
+A topic stores only bytes, and may have values from many kinds of devices, and from before it got a schema.
+
+The first row of this table that applies decides:
 
 | the value | its meaning |
 |---|---|

@@ -1,4 +1,8 @@
-"""Reads time zones, and finds the moments that their clocks' times mean. None is this machine's zone."""
+"""Reads time zones, and finds the moments that their clocks' times mean. None is this machine's zone.
+
+When summer time begins or ends, the clocks skip a time or show it twice. A time without an offset then has two
+*readings*, by the offsets before and after the change. `first_moment` chooses one for the bounds of periods.
+"""
 
 from __future__ import annotations
 
