@@ -15,8 +15,8 @@ For example, the last grant sets `start_until` to 102 and `run_until` to 110, an
 crashes at 105 is not started again. A process that keeps running gets SIGTERM at 110, and SIGKILL at 140. So a lease
 limits for how long two nodes can both run the service, but does not rule that out.
 
-A service goes from `pending` to `starting` only if `Orders.may_start`, and so never before the end of its last process
-or start was reported. A process that is `stopping` stays so, even if a new lease arrives.
+A start begins only while `Orders.may_start` holds, and only after `on_ended` has reported the end of the previous
+process or start. A process that is `stopping` stays so, even if a new lease arrives.
 
 ======== ============================================= ======== ===================================================
 state    on                                            next     effect
