@@ -1,4 +1,8 @@
-"""The metrics of a node's child processes, as plain numbers and for Prometheus."""
+"""Converts the metrics of a node's child processes from plain numbers to Prometheus's format.
+
+A gateway runs in a process of its own, but its node serves its metrics. So the gateway sends `Counts` through a pipe,
+such as `{"requests_total": {"Produce": 12}}`, and a `MetricTable` adds each metric's help text and label.
+"""
 
 from __future__ import annotations
 

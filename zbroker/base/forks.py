@@ -1,6 +1,8 @@
-"""Ends a process that the application's function has forked, once that function has returned or raised in it.
+"""Ends a process that a user's function has forked, once that function has returned or raised in it.
 
-The child has a copy of the caller's stack. If it went on, it would act as a second worker that has no threads.
+A worker calls the user's code, which may call `os.fork`. The child has a copy of the caller's stack. If it went on, it
+would act as a second worker that has no threads. So the worker passes its own process id to `exit_if_forked` after such
+a call.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Keeps a process from importing large packages that it does not need. Only for a process without a user's code."""
+"""Keeps a process from importing large packages that it does not need.
+
+pyarrow and DuckDB import pandas and numpy if they are installed, only to recognise their types. That costs time and
+memory. A user's code may need these packages, so they must not be hidden while such code runs.
+"""
 
 from __future__ import annotations
 

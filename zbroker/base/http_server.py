@@ -1,4 +1,8 @@
-"""The HTTP port of a node or of a stream worker: a bounded number of threads, and no lines in the log."""
+"""Serves the HTTP port for the metrics and the health of a node or a stream worker.
+
+It is Python's `ThreadingHTTPServer` with limits, since anybody may connect, and the server shares its process with the
+real work. The numbers of connections and of header bytes are bounded, and requests are not logged.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,11 @@ from io import BufferedIOBase
 from typing import Any, cast
 
 REQUESTS_MAX = 64
-"""Connections at a time. Another one ends the oldest that has not asked yet, so that idle ones shut nobody out."""
+"""The most connections at a time.
+
+A further one ends the oldest connection that has sent no request yet, or else the oldest of all. So idle connections
+shut nobody out.
+"""
 HEADERS_BYTES_MAX = 32 << 10
 """Python's server would take 6 MiB, and parse them while a node's loop waits for the interpreter."""
 BACKLOG = 128
@@ -82,7 +90,7 @@ class HttpPort(ThreadingHTTPServer):
         self.server_close()
 
     def get_request(self) -> Any:
-        """The next connection. Where it finds no descriptor it waits, and so does this thread."""
+        """Accepts the next connection. It pauses after an error, such as a lack of descriptors, so as not to spin."""
         try:
             return super().get_request()
         except OSError:

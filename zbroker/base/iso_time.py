@@ -1,4 +1,7 @@
-"""Times as text. Pure. It is apart from `text`, which code uses that may not import `datetime`."""
+"""Formats a timestamp as text in ISO 8601. Pure.
+
+This is not in `text`, because code that may not import `datetime` uses that module.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The one place where listening sockets are opened."""
+"""Opens listening TCP sockets, with the same options for all of zbroker's servers.
+
+A server can bind its port again right after a restart, and a link-local IPv6 address keeps its zone.
+"""
 
 from __future__ import annotations
 

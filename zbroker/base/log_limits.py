@@ -1,5 +1,8 @@
 """Decides how often a line of a log may repeat. Pure: the caller has the clock, the sentence and the log.
 
+A fault that recurs with each request would flood the log. `LogLimiter` is for single events, and lets one line through
+in a period. `Trouble` is for a state that lasts, such as a lost connection.
+
 Times are monotonic, and in any one unit.
 """
 

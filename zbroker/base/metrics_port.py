@@ -1,4 +1,8 @@
-"""A port with nothing but metrics for Prometheus. It answers only to the machine's own names (DNS rebinding)."""
+"""Serves a process's metrics for Prometheus on an HTTP port of their own.
+
+The port answers only if the `Host` header names this machine or the address that it listens on. Otherwise a foreign web
+page could read the metrics by DNS rebinding, as `http_hosts` explains.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Recognises a share that is not mounted. Its mount point looks like an empty local folder."""
+"""Recognises a network share that is not mounted, by comparing a folder with /etc/fstab.
+
+The share's mount point then looks like an empty local folder, and files that are meant for the share would silently go
+to the local disk.
+"""
 
 from __future__ import annotations
 

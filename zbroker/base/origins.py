@@ -1,4 +1,8 @@
-"""The origins of web pages, as browsers write them. Pure."""
+"""Parses the origin of a web page, such as `http://lab1:8000`, into the spelling that browsers use. Pure.
+
+Users list the origins whose pages may connect to a server. The server compares these with a request's `Origin` header,
+so both need the same spelling: lower case, and without the scheme's default port.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The one way to take signals for the length of a block. Each caller decides which signals, and what they mean."""
+"""Installs signal handlers for the length of a block, and restores the former handlers afterwards.
+
+zbroker's loops want to stop in order on Ctrl-C or SIGTERM, but may run inside a user's program that has handlers of its
+own. Each caller decides which signals it takes, and what they mean. With `not_ignored` and `not_handled`, it can leave
+those alone that the program ignores or handles itself.
+"""
 
 from __future__ import annotations
 

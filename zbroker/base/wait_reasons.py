@@ -1,8 +1,9 @@
 """Says why a bridge or a notification URL has to wait, in fixed sentences that reveal no secret. Pure.
 
 The reason appears in findings, which `zbroker notify` may send to a chat or a mail server outside the LAN. An error's
-own text may have a record's value, a path or a password. So a process reports only a `Reason`, which is the name of a
-sentence and a place, and the node writes the sentence: `refused` and `db:5432` give "connection refused by db:5432".
+own text may have a record's value, a path or a password. So findings use only a `Reason`, which is the name of a
+sentence and a place. The process reports it, and the node writes the sentence: `refused` and `db:5432` give "connection
+refused by db:5432".
 """
 
 from __future__ import annotations

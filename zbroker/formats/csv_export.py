@@ -1,8 +1,9 @@
 """Holds back the rows of a CSV export until its end, so that the header can have a column for every field.
 
-A CSV header comes first, but a field may first appear in the last record. If `zbroker consume --csv` has an end, its
-rows therefore wait in a temporary file. They are stored in *pieces*, each with its partition and with the number of
-columns at that time. `release` yields the header, and then the rows, padded with empty cells to the final width.
+A CSV header comes first, but a field may first appear in the last record. If `zbroker consume --csv` has an end, and no
+`--field` names the columns, its rows therefore wait in a temporary file. They are stored in *pieces*, each with its
+partition and with the number of columns at that time. `release` yields the header, and then the rows, padded with empty
+cells to the final width.
 """
 
 from __future__ import annotations

@@ -2,9 +2,12 @@
 
 A *page* is one HTTP reply with records. Its field `value` has each value's content as standard JSON, also if the value
 is stored as MessagePack or Protobuf. But a client may post the page to another topic, and should then store the same
-bytes. A browser turns `1.10` into 1.1, and JSON has no NaN. So in such cases the page also has the stored bytes:
+bytes. A browser turns `1.10` into 1.1, and JSON has no NaN. So in such cases the page also has the stored bytes, as for
+this value:
 
-    {"value": 1.1, "value_text": "1.10"}
+    {"value": 1.10, "value_text": "1.10"}
+
+Numbers inside an object or a list of standard JSON do not cause that, so a browser may change their spelling.
 
 When a page is posted, `is_shown_as` checks that these bytes still match `value`, which the client may have edited.
 """

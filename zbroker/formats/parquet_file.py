@@ -1,4 +1,9 @@
-"""Reads a Parquet file in small batches, and says what is wrong with a file that cannot be read."""
+"""Reads a Parquet file in small batches for `zbroker produce --parquet`, and explains a file that cannot be read.
+
+A file may be larger than the memory, so a batch has at most `BATCH_ROWS` rows, and fewer if these would be much larger
+than `BATCH_BYTES`. The batches also get the columns that the file does not store: pandas' named ranges, and the fields
+in its folders' names. pyarrow's errors become a `BadParquet`, which tells the user what to do.
+"""
 
 from __future__ import annotations
 

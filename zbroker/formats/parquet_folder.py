@@ -1,4 +1,9 @@
-"""Lists the part files of a folder of Parquet, with the fields that the names of Hive's folders give them."""
+"""Lists the Parquet files of a folder that is to be loaded, with the fields that their folders' names give them.
+
+Spark, DuckDB and others write a table as many *parts*. With Hive's partitioning, a column may be only in the paths: all
+rows of `site=north/year=2026/0.parquet` have the site "north" and the year 2026. Such a field becomes a number only if
+all its values are integers or null, so that it has the same type in all parts.
+"""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
 A field's values may differ in type, and a column has one. `preferred_types` are tried first, against all values. If
 none holds them all, `plain_type` chooses by the values' *kinds*: boolean, integer, float, text, and `long` for an
-integer that a double would round. Integers and floats give doubles, but longs and floats give text, so that no digit is
-lost.
+integer that a double would round. A mix of integers and floats gives doubles, but a mix of longs and floats gives text,
+so that no digit is lost.
 """
 
 from __future__ import annotations

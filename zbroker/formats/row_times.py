@@ -6,8 +6,8 @@ option that settles it:
 - A time without a zone needs `--time-zone`.
 - `03/04/2026` needs `--time-format`, unless other rows show whether the day or the month comes first.
 - A number's unit is told from its digits: 10 for seconds, 13 for ms, and so on. Any other needs `--time-format`.
-- The hour that is repeated when summer time ends needs `--in-order`. A key's rows then belong to the second pass of
-  that hour from the row on whose time does not advance.
+- The hour that is repeated when summer time ends needs `--in-order`. In that hour, the first row whose time is not
+  later than that of its key's previous row begins the key's second pass.
 
 Blocks of plain ISO times or whole numbers take a fast path.
 """

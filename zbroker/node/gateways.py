@@ -1,4 +1,8 @@
-"""All gateways of one node: the Kafka gateway, the plain port and the MQTT server, as far as its file has them."""
+"""Starts, watches and stops a node's Kafka gateway, plain port and MQTT server, as far as its file has them.
+
+Each runs in a child process. This module passes their failures on to the node's findings, and the metrics of the Kafka
+gateway and the MQTT server on to its HTTP port.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The loop that starts a child process again when it ends. Services share its pauses with the Kafka gateway."""
+"""Starts a child process again whenever it ends, after a pause that grows while it keeps ending early.
+
+Without the pause, a process that fails at its start would take a processor and flood the log. Gateways use the loop,
+and services use only `next_pause`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Commands that never outlive the process that starts them, and never read a part of their input as if it were all.
+"""Starts commands that do not outlive the process that has started them.
+
+A service or a job's command that ran on after a crash could work beside its successor. A `Keeper` prevents that, with a
+helper process. It gives a command its `value` as a complete file, since with a pipe the command would take the writer's
+death for the end of the input.
 
     with Keeper() as keeper, closing(keeper.start(["./resize.sh"], value=photo)) as child:
         status = child.wait()

@@ -1,4 +1,4 @@
-"""Provides a monotonic clock that goes on while the machine is suspended, for timing leases.
+"""Provides a monotonic clock for timing leases. On Linux, it goes on while the machine is suspended.
 
 Another machine ends a lease by its own clock. With `time.monotonic`, which stands still during a suspension on Linux, a
 process would wake up and take its expired lease for valid.

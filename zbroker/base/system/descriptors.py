@@ -1,4 +1,7 @@
-"""The limit on a process's open files and sockets."""
+"""Reads and sets the limit on a process's open files and sockets (`ulimit -n`).
+
+Each connection takes a descriptor, and the usual limit is too low for a server with thousands of clients.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Takes room on a disk in advance."""
+"""Allocates a file's blocks in advance, so that other files cannot take that room on the disk."""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Files that threads read and write at positions, and that are renamed or removed while they are open."""
+"""Provides the POSIX calls for a node's files on each operating system.
+
+Several threads read and write one file at given positions, and a file may be renamed or removed while it is open. Linux
+and macOS allow that directly. For Windows, this module imitates it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Hooks for forked children. Windows never forks."""
+"""Registers functions that run in a forked child. On Windows, which never forks, it does nothing.
+
+A child inherits its parent's sockets, locks and handlers, but not its threads. Such a hook lets it put them in order,
+for example by closing what only the parent may use.
+"""
 
 from __future__ import annotations
 

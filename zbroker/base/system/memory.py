@@ -1,4 +1,8 @@
-"""The process's memory: how much it has, and how it gives some back."""
+"""Measures the process's resident memory, and returns freed memory to the operating system.
+
+A node needs the measurement for its memory limit. glibc's allocator keeps freed memory, so without `trim_heap` a server
+could stay at the size of its largest burst.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The signals that a node handles, as far as the system has them. This module must stay quick to import."""
+"""Lists the signals that a node handles, and catches some of them while the node's modules are loading.
+
+SIGHUP, SIGUSR1 and SIGUSR2 end a process by default. A reload that came right after the start would thus kill the node.
+`EarlySignals` remembers such signals until `node.signals` takes over. So this module must stay quick to import.
+"""
 
 from __future__ import annotations
 

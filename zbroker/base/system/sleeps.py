@@ -1,8 +1,8 @@
 """Tells a thread that has waited for something from a thread that has only lost the processor.
 
 A node times the small writes on its reactor's thread, and moves them to other threads if the disk is slow. A write also
-takes long if other programs have the processor, and then more threads would not help. If this count has not changed,
-the write has not waited for the disk.
+takes long if other programs have the processor, and then more threads would not help. If `count_sleeps` is above 0, and
+has not changed during the write, the write has not waited for the disk.
 """
 
 from __future__ import annotations

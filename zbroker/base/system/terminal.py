@@ -1,4 +1,8 @@
-"""The standard streams, and what else a command gets from the place where it is typed."""
+"""Answers questions about a command's standard streams and its desktop, on each operating system.
+
+For example, it tells whether a stream is a person's terminal, whether input is waiting, and whether a pipe's reader has
+gone, as `head` does. Windows needs other calls for most of these.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Checks the hosts and ports in a node's configuration, each by itself and against those of other nodes.
 
-An address that no other machine can connect to, such as 0.0.0.0, is thus refused when the file is read. No name is
-looked up. So two different names count as two machines, unless both mean loopback.
+A node's address that nobody can connect to, such as 0.0.0.0, is thus refused when the file is read. No name is looked
+up. So two different names count as two machines, unless both mean loopback.
 """
 
 from __future__ import annotations

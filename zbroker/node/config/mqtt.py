@@ -1,4 +1,9 @@
-"""Reads a node's `mqtt:` and the cluster's `mqtt_routes:`."""
+"""Reads and checks a node's `mqtt:` and the cluster's `mqtt_routes:`.
+
+`mqtt:` has the addresses, the TLS files and the anonymous logins of the node's MQTT server. A *route* says which topic
+stores the messages that match an MQTT filter, as in `plant/#: readings`. Only one node's server is active, and the
+others pass their clients on to it. So `reach_warning` checks that they can reach this one.
+"""
 
 from __future__ import annotations
 

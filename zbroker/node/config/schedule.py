@@ -1,4 +1,4 @@
-"""A service's `schedule`: when a cron expression is due. Times are seconds since the epoch."""
+"""Checks a service's cron expression, and finds when it is due next. Times are seconds since the epoch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The entries under `services:`, in a node's file and in the cluster's.
+"""Reads and checks the entries under `services:`, in a node's file and in the cluster's.
+
+An *entry* has a command: either `zbroker:` with the words after `zbroker`, or `command:` with any program. No shell
+runs it. So if it is written as one text, an unquoted pipe or variable in it is refused.
+
+An entry in a node's file runs on that node. An entry in the cluster's file runs on each of its `nodes`, or on one of
+the nodes of `one_of`. With neither key, it counts as `one_of` all nodes. But if it has a schedule, or if it is a
+`zbroker:` command that a move would break, such as a server on loopback, it stays on the first node.
 
 Only the YAML is checked here. A program, folder or key file that is missing fails its service and not the node, so
 `zbroker config check` looks for those.

@@ -1,4 +1,8 @@
-"""What would repair a text that is not YAML. PyYAML's errors speak of aliases and tokens, not of quotes. Pure."""
+"""Suggests how to repair a text that is not YAML. Pure.
+
+PyYAML's errors speak of aliases and tokens, while the usual cause is a missing quote. For example, `password: *x` gives
+"found undefined alias", and the advice is to put a value that begins with * in quotes.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""A node's data folder: its format, the identity of its disk, and the lock that keeps two nodes from sharing it.
+"""Opens a node's data folder: locks it, reads or creates its identity, and records this start.
+
+Two nodes in one folder would destroy each other's logs, so a node holds the file `lock` while it runs. The *identity*
+is the file `node.json`. It has the node's name, the folder's format, and a random `disk_id`, by which the cluster
+notices that a node has come back with another disk.
+
+Each start rewrites the identity as not clean. An orderly stop stores the current *disk token* there, a number that
+`rollback_protection` renews with each start and stop. So the next start can tell whether everything that was written
+had been flushed.
 
 This module writes `lock`, `node.json` and the disk reserve, all at the top of the folder, and has `migration` convert a
 folder of the first release.

@@ -1,4 +1,9 @@
-"""Flushes many files at once by Linux's `syncfs`, where that is as safe as an `fsync` of each, and quicker."""
+"""Flushes many files at once by Linux's `syncfs`, where that is as safe as an `fsync` of each, and quicker.
+
+With thousands of partitions, many small files need a flush at the same time, and each `fsync` waits for the disk.
+`syncfs` flushes the whole file system in one call. It is *trusted* only on known kernels and file systems, and no
+longer after its first error. Whenever it is not trusted, or takes too long, the caller flushes each file itself.
+"""
 
 from __future__ import annotations
 

@@ -5,8 +5,8 @@ thread-safe: a file is closed only once no thread uses it.
 
 On a full disk, a node must still write the small files that it needs to vote and to delete records. Such a write may
 use the *reserve*, a file that is shrunk to free space. If that does not help, it may use a *spare*: a file whose blocks
-were allocated in advance, and which is renamed into place. New records use neither. `_may_use_reserve` and
-`_may_use_spares` decide by the file's name.
+were allocated in advance, and which is renamed into place. New records of topics use neither, but those of the metadata
+log may. `_may_use_reserve` and `_may_use_spares` decide by the file's name.
 """
 
 from __future__ import annotations

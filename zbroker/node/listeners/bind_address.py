@@ -1,7 +1,8 @@
 """Chooses the address on which a node binds its ports, and opens its listening sockets.
 
 No name is looked up, because a node has to start even if no name server answers. `key_for` refuses an address that
-other machines can reach, unless the cluster has keys or is open to everybody.
+other machines can reach, unless the cluster has keys or `open: true`. A node from the first release, which had no keys,
+may stay open too.
 
 The setting `listen` decides. Without it, the choice follows from the node's `address`:
 

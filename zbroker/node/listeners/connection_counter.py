@@ -1,8 +1,8 @@
 """Counts the connections of a ZeroMQ socket, and notices peers that use a wrong kind of socket.
 
 A ZeroMQ socket does not show its connections. So this module reads libzmq's monitor events, which report each one that
-begins or ends. The node needs that for its limit on clients, its metrics and its clients' addresses. It also logs a
-program that connects with a wrong socket type or without a key, since that program gets no error.
+begins or ends. The node needs that for its limit on clients, its metrics and its clients' addresses. The node also logs
+a program that connects with a wrong socket type or without a key, since that program gets no error.
 
 There is no thread. The events pile up until `count` reads them, so it must be called regularly.
 """

@@ -1,6 +1,7 @@
 """Tells the routing ids that a ROUTER socket has given to its clients from ids that clients have chosen themselves.
 
-Replies are addressed by routing id, so the node refuses the requests of a client with a chosen id.
+Replies are addressed by routing id, so the node refuses the requests of a client with a chosen id. The last paragraph
+has the one exception.
 
 libzmq (4.3.5) numbers the connections of a ROUTER: the id is a zero byte and 32 bits, big-endian, one more with each
 connection. A client may claim an id of its own (`ZMQ_ROUTING_ID`), even one of this form. That has two consequences:

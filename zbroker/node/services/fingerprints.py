@@ -82,7 +82,7 @@ def _variables(name: str, file: Path) -> str:
 
 @functools.lru_cache(maxsize=1024)
 def _blind(salt: str, secret: bytes) -> str:
-    """Returns a hash of an `env_file` from which its passwords cannot be told.
+    """Returns a hash of an `env_file` that hardly helps to guess its passwords.
 
     Fingerprints go to other nodes, unencrypted in a cluster without keys. So the hash is slow to compute, and so short
     that many passwords have the same one.

@@ -1,8 +1,8 @@
 """Runs one service on one node, on a thread of its own that carries out what the service's `Lifecycle` decides.
 
-The thread starts the process, reads its output, sends it signals, and stores the times of scheduled runs. Any of this
-may block. So other threads only replace the `Orders`, which say what the node wants of the service, and read the state.
-Nothing that a process does can then hold up the reactor.
+The thread has the process started, reads its output, sends it signals, and stores the times of scheduled runs. Any of
+this may block. So other threads only replace the `Orders`, which say what the node wants of the service, and read the
+state. Nothing that a process does can then hold up the reactor.
 
 The *keeper* is a helper process that kills the service's process at a deadline, or when the node dies. For a `one_of`
 service, that deadline follows the *lease*: the limited time for which the controller lets this node run it.

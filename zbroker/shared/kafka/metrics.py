@@ -1,4 +1,7 @@
-"""The metrics of a Kafka gateway. A node's own gateway sends them to the node, which serves them with its own."""
+"""Defines the metrics of a Kafka gateway, and the line of JSON in which it sends them to its node.
+
+A node's gateway runs in a child process, and the node serves the gateway's metrics together with its own.
+"""
 
 from __future__ import annotations
 

@@ -5,8 +5,9 @@ refuses a move that would fill a disk or increase a partition's *crowding*: how 
 together, because they share a machine or a rack.
 
 A partition's *holders* are the nodes that have its records or are getting them already, so that a replica there needs
-no new copy. In a cluster with two racks, the *main rack* is the one with the majority of the voters. Only it can go on
-alone, so it should have `min_insync` replicas of each partition.
+no new copy. In a cluster with two racks, the *main rack* is the one with a majority of the voters, if either has one.
+Only it can go on alone, so it should have `min_insync` replicas of each partition, unless those would be all of the
+partition's replicas.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """Checks values against a topic's schema. This is the only module that uses `jsonschema_rs`.
 
+A node checks values on its only thread, so no value may take long. `misfits` first tries fast paths for small values. A
+larger value is checked only if `cost` estimates that this takes at most `VALUE_US_MAX`, and otherwise counts as not
+fitting. `explain` finds the field and the cause for an error's message.
+
 By default that library reads files and URLs for a `$ref`, and its patterns backtrack. Both are turned off here.
 """
 

@@ -1,4 +1,8 @@
-"""Finds what JSON Schema would ignore, although its author meant it to be checked. Only clients look for that."""
+"""Finds the keywords that JSON Schema would ignore, although the schema's author meant them to be checked.
+
+A schema with `"minimun": 0` is valid, and lets all negative numbers pass. `check_mistakes` refuses such clear mistakes,
+and `ignored_keywords` warns of the others. Only clients look for them.
+"""
 
 from __future__ import annotations
 
