@@ -5,8 +5,9 @@ journal. The frame's flush completes them all. Logs with `fsync: interval` ask f
 share a frame in the same way. After a crash, the frames are replayed into the segments. The journal lies between the
 logs and the storage, and a log does not know of it.
 
-An entry is *live* from its frame's write until it is *retired*: a later frame says that replays begin behind the
-entry, or the journal is removed. The invariants are:
+A *frame* is what the journal writes with one flush. It has an *entry*, a copy of the bytes, for each write. An entry is
+*live*, and would be replayed, from its frame's write until it is *retired*: a later frame says that replays begin
+behind the entry, or the journal is removed. The invariants are:
 
 1. A write is completed only after its frame, or its segment, is flushed.
 2. A write gets an entry only if everything before it in its log is flushed or has a live entry, and if it needs no

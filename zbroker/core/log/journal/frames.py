@@ -1,8 +1,16 @@
-"""The journal's file: a ring of numbered frames, which has a fixed size and is filled with blank sectors in advance.
+"""Lays out the journal's file, decides where the next frame goes, and reads the file after a crash.
+
+The journal lets one flush cover small writes of many logs. An *entry* is a copy of one such write, and a *frame* has
+the entries that are flushed together. An entry is *live*, and would be replayed into its segment after a crash, until
+that segment is flushed and a later frame *retires* the entry.
+
+The file has a fixed size, and is filled with blank sectors in advance, so that a flush need not change its size. It is
+a *ring*: frames follow each other, and begin again at the file's start when the next does not fit. Each pass through
+the file is a *lap*. A frame has its own number, and the number of the first frame that is still live. So if the intact
+frame with the highest number is 9, and names 7, frames 7 to 9 are replayed, and all others are ignored.
 
 Each frame begins on a new page, so that a torn write cannot harm the frame before it. Its further sectors begin with a
-zero byte, so that no record's content can pass for the beginning of a frame. The intact frame with the highest number
-says which frames are live. Frames with lower numbers are of earlier laps.
+zero byte, so that no record's content can pass for the beginning of a frame.
 
 Each sector ends with its own CRC-32C, which is seeded with the file's size. A torn write mixes old and new sectors,
 and leaves each sector intact. So a wrong CRC shows damage even in the last frame, and also that the file was shortened.
@@ -29,9 +37,10 @@ FOLDER = "journal"
 NAME = "frames"
 PATH = f"{FOLDER}/{NAME}"
 DAMAGE_MARKER = f"{FOLDER}/damaged"
-"""Stands for the damage, also as a finding, until all logs are replayed and the journal can be set aside."""
+"""An empty file which records that the journal was found damaged. It raises the finding until all logs are replayed and
+the journal itself can be set aside."""
 REPLAYED = ".replayed"
-"""The suffix of the marker that retires a log's entries."""
+"""The suffix of an empty file which says that one log is replayed, while the journal stays for other logs."""
 PLACEHOLDER = b"no frames\n"
 """What is left of a removed journal. If the data folder is copied over an older copy, this replaces the old frames."""
 
@@ -45,7 +54,7 @@ _ENTRY_OVERHEAD = 32
 
 
 class Entry(msgspec.Struct, array_like=True, gc=False):
-    """Whole batches, and their position in the segment of a log's folder that has this base offset."""
+    """A copy of whole batches, which belong at byte `position` of the segment with base offset `base` in `folder`."""
 
     folder: str
     base: int
@@ -74,11 +83,11 @@ class RingPosition(NamedTuple):
 
 
 class Ring:
-    """Decides where the next frame lies.
+    """Decides where the next frame lies. `head` is never more than the file's size ahead of `tail`.
 
     Attributes:
         head: the place of the next frame.
-        tail: the place of the first live frame, as the disk knows it.
+        tail: the place of the frame at which a replay would begin. It moves only once a frame on disk says so.
     """
 
     def __init__(self, size: int) -> None:

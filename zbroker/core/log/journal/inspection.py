@@ -1,4 +1,19 @@
-"""Reads a journal without a node, for `zbroker log`. Changes nothing."""
+"""Lets `zbroker log` see the records that are only in a node's journal, without changing any file.
+
+The journal has copies, called *entries*, of recent writes whose segments may not be flushed. After a power failure,
+acknowledged batches may therefore be missing from the segments until the node starts and replays the journal. A command
+that read only the segments would miss these records, or report them as damage.
+
+The code that shows and verifies logs reads through `Files`. So this module gives it two substitutes for real files:
+
+- `as_replayed` shows a data folder as it will be after the replay. Reads return the segments' bytes with the missing
+  entries laid over them. If a segment has 100 bytes, and an entry has 40 bytes for position 100, the segment seems to
+  have 140.
+- `as_segments` shows only a journal's own entries, as if they were segment files. That is how a journal is read by
+  itself, for example one that was set aside as damaged.
+
+A *run* here is entries that continue each other in one segment, joined into one `Entry` by `frames.read`.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +28,11 @@ from zbroker.protocol.batch import read_header
 
 
 def missing_runs(files: Files, runs: list[frames.Entry]) -> dict[str, list[frames.Entry]]:
-    """Returns the entries by which a replay would change segments, by the segments' paths."""
+    """Returns the runs that a replay would write, by their segment's path, for the segments that it would change.
+
+    That leaves out logs that are replayed already, segments that have all these bytes, and segments into which the runs
+    do not fit, because the segment is missing, packed or replaced.
+    """
     return {
         path: own
         for path, own in by_segment(unretired(files, runs)).items()
@@ -28,6 +47,8 @@ def as_replayed(files: Files, missing: dict[str, list[frames.Entry]]) -> Files:
 
 
 class _Replayed:
+    """Lays runs over the stored files in `size` and `read`, and passes all other calls on."""
+
     def __init__(self, files: Files, missing: dict[str, list[frames.Entry]]) -> None:
         self._files = files
         self._missing = missing
@@ -63,6 +84,8 @@ def as_segments(runs: list[frames.Entry]) -> Files:
 
 
 class _Segments:
+    """Files in memory, by path. They have only the methods of `Files` that a reader of segments needs."""
+
     def __init__(self, contents: dict[str, bytes]) -> None:
         self._contents = contents
 

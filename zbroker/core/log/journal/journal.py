@@ -1,8 +1,18 @@
 """Decides whether a write is flushed in its own segment or in the journal, and what the journal does next.
 
-A few logs flush their own segments side by side. Further writes wait until a flush ends. If several wait by then, they
-are written into their segments, and then into a frame. One frame is on its way at a time. The flush of a log with
-`fsync: interval` counts as a write here, except that its bytes are in the segment already, and are read from there.
+If hundreds of partitions each get a small record, a flush for each would keep the disk busy for long. So the writes go
+into their segments without a flush, and a copy of each, an *entry*, goes into the journal's file. The entries that are
+written together are a *frame*, and its one flush completes all their writes. After a crash, entries are replayed into
+their segments. They are *retired*, and no longer replayed, once their segments are flushed (`retirement`). The file is
+a ring, in which new frames overwrite retired ones (`frames`). To *drain* is to retire all entries and remove the file.
+
+Writing twice pays only if several logs wait. So a few logs flush their own segments side by side, and further writes
+wait until a flush ends. If several wait by then, they are *staged*, which means written into their segments, and then
+go into a frame. One frame is on its way at a time. The flush of a log with `fsync: interval` counts as a write here,
+except that its bytes are in the segment already, and are read from there.
+
+A request that may cut or replace a log's batches is *held* until the log's entries are retired, since a replay would
+bring the old batches back.
 
 ========== ============================================ ========== ============================================
 state      on                                           next       effect
@@ -47,11 +57,14 @@ State = Literal["replaying", "absent", "creating", "ready", "draining", "failed"
 WRITE_MAX = 16 << 10
 """The most bytes of a write that is worth writing twice."""
 FLUSH_MAX = 2 * WRITE_MAX
-"""The same for a flush by `fsync_interval`. It gains more: while a thread flushes, the reactor writes nothing."""
+"""The most bytes of a flush by `fsync_interval` that are worth writing twice. Such a flush gains more from the journal
+than a write does: while a thread flushes, the reactor writes nothing."""
 FRAME_WRITES_MAX = 256
 """The most writes in a frame. They are all completed in one turn of the reactor."""
 RETRY_MS = 1000
+"""The pause after a limit, such as a full disk, has refused a flush of segments or the file's removal."""
 CREATE_RETRY_MS = 60_000
+"""The pause before the next creation of the file, after a limit has refused the creation or a frame."""
 _CHANGING_LANES = ("write", "flush")
 """The lanes of the requests that change or flush the segments of partitions."""
 
@@ -102,10 +115,12 @@ class Journal:
         self._own_flushes: set[StorageRequest] = set()
         """The small writes that are flushing their own segments."""
         self._waiting: list[FlushingRequest] = []
+        """The small writes that have neither begun their own flush nor been staged."""
         self._staging: dict[StorageRequest, FlushingRequest] = {}
         """The next frame's writes, by the requests that bring their bytes into the segment or out of it."""
         self._next_frame: dict[FlushingRequest, Entry] = {}
         self._without_frame: list[FlushingRequest] = []
+        """The writes whose frame a limit has refused. They are completed when the journal is drained."""
         self._is_writing = False
         """A frame's write, or the file's removal, is under way."""
         self._is_closing = False
@@ -127,7 +142,10 @@ class Journal:
         self._retire()
 
     def drain(self) -> int:
-        """Has the file removed, since retired frames keep their records. Returns `removals` as it will be then."""
+        """Has the file removed for an erasure, since even retired frames still contain their records.
+
+        Returns the value that `removals` will have once no such frame is left.
+        """
         if self.state in ("absent", "creating"):
             return self.removals
         self._must_drain = True

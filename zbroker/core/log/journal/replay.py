@@ -1,7 +1,14 @@
-"""Writes the live entries of a journal back into their segments, after a crash.
+"""Writes the journal's entries back into their segments, after a crash.
 
-The journal is removed once every log is replayed. If a log cannot be replayed, the journal stays, and each of the other
-logs gets a marker that retires its entries. A marker is an empty file, because the disk may be full.
+An *entry* is the journal's copy of a write whose segment may not have been flushed, so it may be the only copy of
+acknowledged batches. A *run* here is entries that continue each other in one segment, joined into one. A replay can be
+interrupted and repeated. It creates no segment, and overwrites no other intact batch: runs that do not fit their
+segment are set aside for an operator, and so is a damaged journal.
+
+The journal is removed once every log is replayed and flushed. If a log cannot be replayed, for example on a full disk,
+the journal stays. The other logs open nevertheless, and may change, so their entries must not be replayed again. Each
+of them therefore gets a *marker* in the journal's folder, which *retires* its entries: later replays skip them. A
+marker is an empty file, because the disk may be full.
 """
 
 from __future__ import annotations
@@ -153,7 +160,10 @@ def fits(files: Files, path: str, runs: list[Entry]) -> bool:
 
 
 def _is_packed(files: Files, run: Entry) -> bool:
-    """Returns whether a packed segment has an entry's batches. That takes a disk that has lost their retirement."""
+    """Returns whether a packed segment has an entry's batches already.
+
+    Entries are retired before their segment is packed, so this happens only if the disk has lost that write.
+    """
     if view_of(files).packed(run.path) is None:
         return False
     stored = read_leniently(files, run.path, run.position, len(run.data))
@@ -173,7 +183,7 @@ def _write_back(files: Files, runs: list[Entry]) -> None:
 def _has_other_batches(files: Files, path: str, runs: list[Entry]) -> bool:
     """Returns whether the entries would change an intact batch.
 
-    That takes a disk that has lost their retirement, or an operator who has replaced the segment.
+    That happens only if the disk has lost the write that retired them, or an operator has replaced the segment.
     """
     suspects = [run for run in runs if _has_other_bytes(files, run, run.position, run.position + len(run.data))]
     if not suspects:
@@ -194,7 +204,7 @@ def _has_other_bytes(files: Files, run: Entry, start: int, end: int) -> bool:
         return False
     stored = int.from_bytes(read_leniently(files, run.path, start, end - start), "little")
     expected = int.from_bytes(run.data[start - run.position : end - run.position], "little")
-    return bool(stored & ~expected)
+    return bool(stored & ~expected)  # a bit is set that the entry lacks; unwritten sectors only lack bits
 
 
 def _reason(path: str, error: OSError | ReadFailed) -> ZBrokerError:

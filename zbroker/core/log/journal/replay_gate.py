@@ -31,6 +31,7 @@ class ReplayGate:
         """The folders of the logs that are not replayed; None while that is not known."""
         self._held: list[StorageRequest] = []
         self._deletions: set[StorageRequest] = set()
+        """The requests that are deleting logs which were not replayed. No replay begins meanwhile."""
         self._failing_since: int | None = None
         self._unreadable_since: int | None = None
         """Since when each try has failed to read the journal itself."""
@@ -91,4 +92,5 @@ class ReplayGate:
 
 
 def _has_lasted(since: int | None, now: int) -> bool:
+    """Returns whether an error has lasted as long as a log's recovery waits before it skips bad blocks."""
     return since is not None and now - since >= read_retries.RECOVERY_TRIES * read_retries.INTERVAL_MS

@@ -1,13 +1,33 @@
-"""Decides when the journal's entries are retired, and holds back the requests that have to wait for that.
+"""Decides when the journal's entries are no longer needed, and holds back the requests that have to wait for that.
 
-All entries that are live at one moment are retired together, while new entries are added:
+The journal lets one flush cover small writes of many logs. Each write goes into its segment without a flush, and a copy
+of it, an *entry*, goes into the journal's file. The entries that are flushed together are a *frame*. After a crash, a
+replay writes the entries into their segments again. An entry is *live* as long as a replay would do that. To *retire*
+it is to flush its segment, and then to record that replays skip it.
 
-1. Their segments are flushed, one after the other. One flush of the whole file system would be done sooner, but a slow
-   card makes every record wait behind its hundreds of writes, and it also writes the files of topics with a long
-   `fsync_interval`. So that is left for a round that is urgent.
-2. The requests that their logs have running by then are awaited. The system reports a lost page to only one flush, so
-   the failure may have gone to such a request.
-3. The journal writes a frame that retires them, or removes its file.
+Entries have to be retired for two reasons:
+
+- The file has a fixed size, and is used as a ring: new frames overwrite the oldest, which must have no live entry.
+- A replay must not undo a later change. If a log truncated a batch that has a live entry, a crash would bring the batch
+  back. So a request that may cut, replace or remove a log's batches, such as a truncation, a deletion or the swap of a
+  compacted segment, is *held* until the log's entries are retired. Appends and flushes are not held.
+
+A *round* retires all entries that are live when it begins. New entries are added meanwhile, and are left to the next
+round. One round runs at a time, in three steps:
+
+1. The entries' segments are flushed, one after the other. One flush of the whole file system would be done sooner. But
+   on a slow SD card every new record would wait behind its hundreds of writes, and it would also write the files of
+   topics with a long `fsync_interval`. So only an urgent round flushes that way.
+2. The round waits for the requests that these logs have running at that moment. The operating system reports a failed
+   write of a page to only one flush. If such a request got the error, step 1 has succeeded although the page is not on
+   disk, and the entries must stay live.
+3. The journal writes a frame which says that replays begin behind these entries, or it removes its file.
+
+For example, frames 0 to 4 have entries of the logs A and B, and A asks for a truncation. The request is held, and a
+round flushes the segments of A and B. Meanwhile frame 5 brings another entry of B. Frame 6 then says that replays begin
+at frame 5. Once frame 6 is on disk, the truncation runs, and frames 0 to 4 may be overwritten.
+
+This module only keeps the accounts. `journal` begins the rounds, and submits their requests.
 """
 
 from __future__ import annotations
@@ -21,7 +41,8 @@ from zbroker.core.log.storage import StorageRequest
 from zbroker.core.log.write_requests import DeleteFolder
 
 AGE_MAX_MS = 300_000
-"""Entries of a node that has become quiet are retired, too. Damage to their frames would be a false alarm."""
+"""Entries are retired at this age, even if the ring has room and no request waits. Otherwise a quiet node would keep
+them live for ever, and damage to their frames would be reported although the segments have the records."""
 SEGMENTS_A_STEP = 8
 """After so many segments, a round looks again whether it has become urgent."""
 
@@ -34,7 +55,12 @@ def concerns(request: StorageRequest, folders: Collection[str]) -> bool:
 
 
 class _Generation:
-    """The segments of entries that are retired together, and the requests that wait for that."""
+    """The segments of entries that are retired together, and the requests that wait for that.
+
+    Attributes:
+        bases: the base offsets of these segments, by the folder of their log.
+        held: the requests, oldest first.
+    """
 
     def __init__(self) -> None:
         self.bases: dict[str, set[int]] = {}
@@ -42,11 +68,14 @@ class _Generation:
 
 
 class Retirement:
-    """Knows which logs have live entries.
+    """Knows which segments have live entries, and how far the present round has got.
+
+    Each live entry belongs to `_retiring` if the present round retires it, and else to `_new`.
 
     Attributes:
-        running: the logs' requests that the storage has, and that may flush a segment. The journal keeps this set.
-        end: the place of the first frame that the present round does not retire.
+        running: the logs' requests that are submitted and not completed, and that may flush a segment. The journal
+            keeps this set up to date.
+        end: the place in the ring of the first frame that the present round does not retire.
     """
 
     def __init__(self) -> None:
@@ -58,6 +87,7 @@ class Retirement:
         self._unflushed: list[str] = []
         """The paths of the round's segments that no request has taken yet."""
         self._awaited: set[StorageRequest] | None = None
+        """The requests for which step 2 waits; None until step 1 is done."""
 
     @property
     def has_new_entries(self) -> bool:
@@ -76,7 +106,7 @@ class Retirement:
 
     @property
     def is_flushed(self) -> bool:
-        """Whether the present round's segments are known to be on disk."""
+        """Whether steps 1 and 2 of the present round are done, so that its segments are known to be on disk."""
         return self._awaited is not None and self._awaited.isdisjoint(self.running)
 
     def has_entries(self, folder: str) -> bool:
@@ -102,11 +132,11 @@ class Retirement:
         return False
 
     def is_due(self, now: int) -> bool:
-        """Returns whether a request waits for the new entries, or they have grown old."""
+        """Returns whether the new entries need a round, because a request waits for them or they have grown old."""
         return bool(self._new.held) or now - self._new_since >= AGE_MAX_MS
 
     def begin(self, end: RingPosition) -> None:
-        """Begins a round for all live entries."""
+        """Begins a round for all live entries. `end` is the place of the next frame that will be written."""
         assert not self.is_running
         self.end = end
         self._retiring = self._new
@@ -115,7 +145,12 @@ class Retirement:
         self._unflushed = [file_names.path(folder, base, file_names.LOG) for folder, base in segments]
 
     def next_flush(self, *, is_urgent: bool) -> FlushSegments:
-        """Returns the round's next request. A round is urgent, too, while a held request waits for it."""
+        """Returns the request that flushes the round's next few segments, or all that are left if the round is urgent.
+
+        Args:
+            is_urgent: the ring is nearly full, or the journal is to be removed. A round is also urgent while any
+                request is held.
+        """
         together = is_urgent or bool(self._retiring.held or self._new.held)
         count = len(self._unflushed) if together else SEGMENTS_A_STEP
         paths = self._unflushed[:count]
@@ -123,17 +158,17 @@ class Retirement:
         return FlushSegments(paths=paths, together=together)
 
     def on_flushed(self) -> None:
-        """Notes that the round's last request has succeeded."""
+        """Begins step 2, after the last request from `next_flush` has succeeded."""
         self._awaited = {request for request in self.running if request.owner in self._retiring.bases}
 
     def cancel(self) -> None:
-        """Ends the round, and leaves its entries to the next round."""
+        """Gives up the round, and leaves its entries and its held requests to the next round."""
         for folder, bases in self._retiring.bases.items():
             self._new.bases.setdefault(folder, set()).update(bases)
         self._new.held = self.finish() + self._new.held
 
     def finish(self) -> list[StorageRequest]:
-        """Ends the round, and returns the requests that have waited for it."""
+        """Ends the round after step 3, and returns the held requests that may run now."""
         held = self._retiring.held
         self._retiring = _Generation()
         self._unflushed = []
