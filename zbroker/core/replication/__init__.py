@@ -1,12 +1,14 @@
-"""How copies of a log become equal: what a leader sends, what a follower takes, what counts as committed.
+"""Keeps the replicas of a log equal: what a leader sends, what a follower takes, and what counts as committed.
 
-One protocol for the metadata partition (its leader elected, a majority commits) and for all others (their leaders
-appointed, the in-sync replicas commit). Pure: messages, completions and time come in, messages go out through
-`Transport`. `docs/internals/replication.md` has the rules with their reasons.
+Unlike in Kafka, the leader pushes batches to its followers, which acknowledge them. One protocol serves the metadata
+log, whose leader is elected and where a majority commits, and all other partitions, whose leaders are appointed and
+where the in-sync replicas commit. The code is pure: messages, completions and the time come in, and messages go out
+through callbacks. `docs/internals/replication.md` has the rules with their reasons.
 
-    commit     which offset counts: of a majority, of the in-sync replicas
-    progress   what a leader knows of one follower
-    link       what is in flight to one node, and whose turn is next
-    leader     sends, hears, and moves the high watermark
-    follower   takes what continues its log, and says how far it got
+- `replica` switches a log between the roles of leader and follower.
+- `leader` sends batches, takes the answers, and moves the high watermark, which `high_watermark` computes.
+- `follower_progress` is what a leader knows of one follower.
+- `follower_link` shares the connections to one node among all partitions.
+- `follower` appends what continues its log, and says how far it has got.
+- `repairs` compares the damage of replicas.
 """

@@ -1,9 +1,20 @@
-"""The follower of one replicated log: takes what continues its log, and tells the leader how far it got.
+"""Follows the leader of one replicated log: appends the batches that it pushes, and tells it how far the log has got.
 
-Owns one session with one leader, and the high watermark as that leader reported it. Never decides whom to follow (its
-owner does, by epoch), and never truncates but at a session's beginning, below the high watermark only where that is
-allowed: under an epoch that is recorded as an unclean election, or in a full resync once the replica is out of the ISR.
-Without an unclean election, it first sets aside the committed records that the leader lacks.
+The leader sends *appends* in numbered *sessions*. A session begins with a *probe*, which names an offset, its *base*,
+and the leader epoch of the record before it. If this log has that record, the logs *agree* up to the base. The follower
+discards what it has beyond, accepts the probe, and then appends what follows. Otherwise it answers `behind` or
+`diverged`, and the leader probes at a lower offset. A lost append ends the session with the answer `gap`. The
+follower's owner, `Replica`, decides whom it follows, and makes a new follower for each leader epoch.
+
+The follower truncates only at the beginning of a session. It discards committed records only if the epoch is recorded
+as an unclean election, or in a *full resync*, which the leader allows once this replica cannot be elected. Without an
+unclean election, it first sets aside the committed records that the leader lacks.
+
+Damage is repaired by such a resync: the log is cut before the damage, and copied again. The leader may turn out to be
+damaged too, so what is cut off is first saved as a *kept tail*. If a session then delivers no batch, which is a
+*stall*, the follower continues from its kept tail, or skips the offsets that are damaged at the leader.
+
+The state `truncating` stands for any work of the log for which a probe waits (`Work`).
 
 =========== ======================================== =========== ======================================================
 state       on                                       next        effect
@@ -69,7 +80,7 @@ STALLS_MAX = 30
 
 
 class Follower:
-    """One log's follower, of one leader. See the module for what it does on what.
+    """Follows one leader in one leader epoch. The module's table has its states.
 
     Attributes:
         epoch: the leader's epoch.
@@ -135,12 +146,15 @@ class Follower:
         self._copy_end = 0
         """The leader's high watermark at the last probe. Later records never wait, or a busy topic would stay ahead."""
         self._stalls = 0
+        """How many sessions in a row have delivered no batch while the log has kept tails."""
         self._leader_high_watermark = -1
         self._session = -1
         self._has_agreed = False
+        """The log is known to be a prefix of this leader's log, so later probes need not compare them."""
         self._durable_epoch = -1
         self._starting_epoch = False
         self._received = 0
+        """The bytes of batches that have arrived in this session, from which the leader's `send_limit` follows."""
         self._probe: AppendEntries | None = None
         self._next_probe: AppendEntries | None = None
         """The probe that came while the log is cut for another one: its session is the one that counts."""
@@ -186,6 +200,7 @@ class Follower:
         self.state = "idle"
 
     def _on_probe(self, message: AppendEntries) -> None:
+        """Takes the next step towards accepting a probe: answers it, or has the log do work that must come first."""
         log, base = self.log, message.base_offset
         end, first = log.end_offset, log.first_offset
         self._leader_damage = message.damaged
@@ -386,9 +401,9 @@ class Follower:
         return {*self.log.epochs.between(end, end)} <= {*message.epoch_starts}
 
     def _may_differ_before(self, message: AppendEntries) -> bool:
-        """Whether records before the beginning of the leader's log may be others here than those that were committed.
+        """Whether this log may have diverged before the beginning of the leader's log.
 
-        The leader has deleted those, and this log has not heard of it yet: they may not be read.
+        The leader has deleted these offsets, so the records cannot be compared, and must not be served from here.
         """
         log, base = self.log, message.base_offset
         return message.at_log_start and log.first_offset < base and log.epoch_at(base - 1) != message.prev_epoch
@@ -461,12 +476,12 @@ class Follower:
         return missing > self.log.end_offset and not copied
 
     def _is_compacted_beyond(self, message: AppendEntries) -> bool:
-        """Whether what follows is from a log that is compacted beyond what is noted here."""
+        """Whether the batches to come may be compacted, and this log has yet to save that in its `compacted_below`."""
         log = self.log
         return message.compacted_below > log.end_offset and message.compacted_below > log.cleaner.state.compacted_below
 
     def _agree(self, message: AppendEntries) -> None:
-        """The logs agree up to this one's end, which is where it goes on, if that is all there is to know."""
+        """Accepts a probe once the logs agree up to this log's end, unless the leader's compaction needs work first."""
         if self._lacks_tombstones(message):
             self._request_full_resync(message)
         elif self._is_compacted_beyond(message):
@@ -589,7 +604,7 @@ class Follower:
             self.log.begin_epoch(self.epoch, as_leader=False)
 
     def _update_watermarks(self, message: AppendEntries) -> None:
-        """What a leader whose log agrees says of high watermark and log start."""
+        """Takes over the high watermark and the log start offset from a leader with whose log this log agrees."""
         log = self.log
         committed = message.high_watermark if message.high_watermark < log.end_offset else log.end_offset
         if committed > self.high_watermark:

@@ -1,4 +1,10 @@
-"""The way from this node's leaders to one other node: what is in flight, how fast it arrives, and whose turn is next.
+"""Shares the connections to one other node among all partitions that this node leads, and measures their speed.
+
+Leaders push batches to their followers in messages called *appends*. If each sent at once, an import or the copy of a
+whole replica would fill the network's buffers with seconds of data, and a sensor's single record would wait behind
+them. So the link limits the large amounts in flight to a *window*, which is what it carries in `WINDOW_MS`. A leader
+that finds no room waits in a queue, and is called when it is first. The link also tells leaders whether a follower is
+late only because of this backlog, so that it need not leave the ISR. There are three kinds of appends:
 
 ====== =================================================== ======= ====================================================
 kind   what it is                                          lane    is sent
@@ -8,7 +14,8 @@ bulk   new batches of a partition that has more            `bulk`  within the wi
 copy   committed batches, for a follower that is behind    by size two at a time; a third of the time while bulk waits
 ====== =================================================== ======= ====================================================
 
-Small copies, and urgent copies for which writers wait, have a queue each, and do not pause for bulk.
+A *copy* is read from the leader's log. Small copies, and urgent copies for which writers wait, have a queue each, and
+do not pause for bulk.
 
 Each lane is a TCP connection of its own, so a live batch never waits for the end of a large batch. The speed is taken
 from the followers' acknowledgements, so it is that of the slowest part: either machine's cable, or the follower's disk.
@@ -30,10 +37,12 @@ Queue = Literal["bulk", "small_copy", "urgent_copy", "copy"]
 """Where a partition waits for its turn."""
 
 NEVER = -1_000_000
+"""In place of a monotonic time: so long ago that every timeout has passed."""
 LIVE_BYTES_MAX = 16 << 10
 """Bytes that one partition may have in flight on the lane for live batches."""
 CROWDED_LIVE_BYTES_MAX, CROWDED_DIVISOR = 2 << 10, 8
-"""The same while that lane holds more than such a part of the window, as in an import into hundreds of partitions."""
+"""The lower limit for one partition while the live lane holds more than the window divided by `CROWDED_DIVISOR`. An
+import into hundreds of partitions would otherwise fill that lane."""
 WINDOW_MS, WINDOW_MIN = 250, 256 << 10
 """The window is what the link carries in this time, and at least so many bytes."""
 SPEED_MS = 3000
@@ -47,11 +56,12 @@ SMALL_COPY_MAX = WINDOW_MIN // COPIES_MAX
 COPY_PAUSE_FACTOR = 2
 """While bulk waits, a pause follows each copy: so many times as long as the copy took."""
 SPEED_MIN, SILENCE_MAX_MS = 32, 10_000
-"""A lane's silence is put down to its queue for as long as that takes at so many bytes a ms, up to this time."""
+"""A lane on which nothing arrives still counts as busy, and not as broken, for as long as its bytes would take at
+`SPEED_MIN` bytes a ms, and at most for `SILENCE_MAX_MS`."""
 STALL_FACTOR, STALL_MIN_MS = 4, 100
 """A link is stalled if nothing arrives for so many times as long as all its bytes should take, and for this time."""
 OVERTAKEN_MS = 1000
-"""An append is not in the queue any more once an append has arrived that was sent so much later."""
+"""An append counts as lost, and not as queued, once an append that was sent so much later has arrived on its lane."""
 SLOW_FACTOR = 3
 """How many times faster another link must be for a link to be slow. TCP shares a full cable only roughly."""
 TOO_SLOW_FOR_MS = 5000
@@ -59,13 +69,13 @@ TOO_SLOW_FOR_MS = 5000
 
 
 class SendAppendEntries(Protocol):
-    """Sends to a follower; may be lost without a word, and may arrive late or after later ones were lost."""
+    """Sends a message to a follower. It may be lost without an error, or arrive late."""
 
     def __call__(self, node: str, message: AppendEntries, batches: Sequence[Buffer], is_bulk: bool, /) -> None: ...
 
 
 class SendAppendEntriesReply(Protocol):
-    """Answers the leader; as unreliable."""
+    """Sends an answer to the leader. It may be lost without an error, or arrive late."""
 
     def __call__(self, message: AppendEntriesReply) -> None: ...
 
@@ -174,7 +184,11 @@ class FollowerLink:
         return SLOW_FACTOR * at_best < speed * self._busy_ms
 
     def explains_wait(self, oldest: Append | None, now: int) -> bool:
-        """Returns whether the queue can explain why an append has not arrived; None: why bulk is not sent."""
+        """Returns whether a follower may be waiting only because its lane is busy with a backlog that still moves.
+
+        Args:
+            oldest: the follower's oldest append in flight; None if it has none, and waits for room in the window.
+        """
         lane = self._bulk if oldest is None or oldest.is_bulk else self._live
         if lane.size <= LIVE_BYTES_MAX or (oldest is not None and lane.arrived_until > oldest.sent_at + OVERTAKEN_MS):
             return False

@@ -1,7 +1,29 @@
-"""What a leader knows of one follower: where their logs agree, what is on its way, when it was last heard.
+"""Keeps what a partition's leader knows of one follower: how far their logs agree, what is in flight, and its lag.
 
-Owns the bookkeeping of the follower's session, and the rule by which a follower counts as caught up. `leader` decides
-the transitions.
+Unlike in Kafka, followers do not fetch. The leader pushes batches in messages called *appends*, without waiting for the
+answer to the one before, and the follower answers how far it has written and flushed. So the leader has to remember
+what it has sent and what was acknowledged. From that it decides what to send next, what is committed, and who stays in
+the ISR. This is the counterpart of `Progress` in etcd's Raft.
+
+Messages may be lost or late, and a follower may have to truncate its log. So the exchange is divided into numbered
+*sessions*. A session begins with a *probe*: an append without batches, which asks whether the follower's log agrees
+with the leader's below an offset. A problem, such as a lost append or a full disk, ends the session. Each message has
+its session's number, so a late acknowledgement from an earlier session is not counted. `leader` moves a follower
+between three states:
+
+- `probing`: the leader looks for the offset up to which the logs agree, and sends no batches.
+- `streaming`: the follower has accepted a probe, and gets the batches from `next_offset` on.
+- `waiting`: the follower cannot go on for now. The leader probes again later, as a rule at `retry_at`.
+
+While streaming, `written` and `flushed` only grow, and neither exceeds `next_offset`. `in_flight_bytes` is the sum of
+the sizes in `in_flight`. The link to the follower's node counts these appends too, so a session that ends has to give
+their room back (`release_link`).
+
+A follower leaves the ISR if it has not been *caught up* for too long. In a steady flow it may never have the leader's
+whole log, since newer batches are always on their way. So it counts as caught up as of the time when the leader's log
+ended at an offset that it has reached now. For example, at 1000 ms the log ends at 100, and the follower has reached
+80. The leader takes 100 as its *target*. At 1050 ms the follower answers 100, while the log ends at 130. So it was
+caught up as of 1000 ms, and its next target is 130.
 """
 
 from __future__ import annotations
@@ -18,46 +40,63 @@ State = Literal["probing", "streaming", "waiting"]
 RESEND_MS = 300
 """How long a fast follower may leave something unanswered before the leader asks again."""
 RESEND_MAX_MS = 5000
-"""The same where its answers are late: with thousands of partitions, or a slow link, they are all there, and queue."""
+"""The longest such wait, for a follower whose answers are late. With thousands of partitions or a slow link, messages
+are not lost but queued, and asking again would only lengthen the queue."""
 
 
 class FollowerProgress(msgspec.Struct):
-    """One follower, in its present session.
+    """One follower, in its present session. Times are monotonic ms.
 
     Attributes:
         node: the follower's name.
-        incarnation: which start of the follower the session is with.
+        incarnation: the run of the follower's node with which the session is.
         link: the way to the follower's node, which all partitions share.
-        session: the session's number; every probe and every answer of an older one is stale.
-        state: see `leader`.
-        next_offset: where the next append begins; a probe's base while probing.
-        written, flushed: acknowledged in this session: all below equals the leader's log.
-        durable_epoch: newest epoch that is known to have begun on its disk.
-        sent_bytes: bytes of batches sent in this session. `send_limit`: how many may be, in all.
-        is_reading: a catch-up read is under way. `copy_queue`: the queue that has admitted it.
-        in_flight: the appends that it has not written yet. `in_flight_bytes`: their size.
-        uses_bulk_lane: something may be on its way on that lane, which no message may overtake.
-        bulk_at: when the partition last had too many bytes for the live lane.
-        queued_at: when the link's queue last explained why the follower is behind.
-        level_at: when it last lacked only batches that the leader had not flushed either.
-        is_slow_alone: enough in-sync replicas are far faster, so its queue is no excuse.
-        acked_high_watermark, acked_log_start: the newest that it acknowledged to know.
-        acked_read_round: the newest read round that it confirmed.
-        sent_at, heard_at: when something was last sent, and last heard; ms, monotonic.
+        session: the session's number, which only grows.
+        state: see the module.
+        next_offset: where the next append begins. While probing, the offset that the probe asks about.
+        written, flushed: what the follower has acknowledged in this session. Below these offsets, it has written or
+            flushed the leader's batches.
+        durable_epoch: the newest leader epoch that the follower has saved on its disk. Its offsets count towards a
+            commit only once that is the present epoch, since it could otherwise still follow an earlier leader.
+        sent_bytes: the bytes of batches that were sent in this session.
+        send_limit: how far the follower lets `sent_bytes` grow, so that its unwritten batches take limited memory.
+        is_reading: the follower needs batches that the leader no longer has in memory, and a *catch-up read* of the
+            leader's log is under way. The link calls such batches a *copy*.
+        copy_queue: the link's queue that has admitted this read, and gets its place back afterwards.
+        in_flight: the appends with batches that are sent, and that the follower has not written yet.
+        in_flight_bytes: their size.
+        uses_bulk_lane: appends may be in flight on the link's connection for large amounts. Later messages have to take
+            the same connection, or they could overtake them.
+        bulk_at: when the partition last had too many bytes in flight for the other connection, the live lane.
+        queued_at: when the follower was last behind because its batches were queued on a busy link. Lag is counted from
+            then on, since the follower is not at fault.
+        level_at: when it last lacked only batches that the leader had not flushed either. That is no lag either.
+        is_slow_alone: enough in-sync replicas have far faster links, so `queued_at` does not excuse this follower.
+        acked_high_watermark, acked_log_start: the leader's high watermark and log start offset, as far as the follower
+            has confirmed them. If they are outdated, the leader sends an empty append.
+        acked_read_round: the newest read round that it has confirmed.
+        sent_at: when the leader last sent it anything.
+        heard_at: when it last answered in the session that was then the present one.
         began_at: when the session began.
-        asked_at: when the first thing was sent since it was last heard: heartbeats do not hide that none is answered.
-        answered_at: when it last answered in any session. A stale answer still shows that the follower is alive.
-        reply_timeout: how long it may leave something unanswered, ms: twice what its last answer took.
-        retry_at: when a waiting follower is tried again. `gap_at`: when it last missed something.
-        disk_full: its disk is full.
+        asked_at: when the leader sent the first message since `heard_at`. Silence is counted from then on, because
+            `sent_at` moves with every heartbeat.
+        answered_at: when it last answered in any session. Even an outdated answer shows that the follower is alive.
+        reply_timeout: how many ms the leader waits for an answer before it asks again: twice what the last answer took,
+            between `RESEND_MS` and `RESEND_MAX_MS`.
+        retry_at: when a waiting follower is probed again.
+        gap_at: when it last reported a lost append. After two such reports in quick succession, the leader pauses.
+        disk_full: it has answered that its disk is full, so it has to leave the ISR.
         is_packing: its last answer asked for no further copies until it has packed its segments.
-        needs_resync: it has to discard what counts as committed, once it is out of the ISR.
-        checked_offset: where it has last reported damage that the leader has looked for in its own log.
-        damaged: the ranges of offsets that it knows to be damaged, and that are damaged at the leader too.
-        needs_snapshot: its log ends before the leader's begins: it needs what only a snapshot has.
-        caught_up_at: when it last had all that the leader had.
-        has_caught_up: it did so in this session.
-        target_end, target_at: the leader's log end offset that the follower is to reach next, and when it was that.
+        needs_resync: it has to discard committed records and copy them again, as after damage. The leader allows that
+            only once the follower cannot be elected.
+        checked_offset: where it last reported damage. The leader reads its own log there once, to find out whether
+            copying would help.
+        damaged: the ranges of offsets that it reports as damaged. While it streams, they are damaged at the leader too.
+        needs_snapshot: only for the metadata log: the leader's log cannot bring the follower up to date, so it needs a
+            snapshot of the metadata.
+        caught_up_at: the last time as of which it was caught up; see the module.
+        has_caught_up: it has caught up at least once in this session.
+        target_end, target_at: its target, and the time at which the leader's log ended there.
     """
 
     node: str
@@ -103,11 +142,11 @@ class FollowerProgress(msgspec.Struct):
     target_at: int = 0
 
     def counted_offset(self, *, flushed: bool) -> int:
-        """The offset that counts."""
+        """Returns the acknowledged offset that counts towards a commit. `flushed`: the topic requires a flush."""
         return self.flushed if flushed else self.written
 
     def begin_session(self) -> None:
-        """Ends the session; in the next nothing is acknowledged yet."""
+        """Ends the session and begins the next, in which nothing is acknowledged yet. The caller sends the probe."""
         self.release_link()
         self.session += 1
         self.state = "probing"
@@ -161,18 +200,18 @@ class FollowerProgress(msgspec.Struct):
         return self.state == "streaming" and self.next_offset < end and self.link.explains_wait(None, now)
 
     def update_reply_timeout(self, now: int) -> None:
-        """An answer came, be it to a session that was given up since: what is asked next may take as long."""
+        """Adapts `reply_timeout` to the time that an answer has taken, even if the answer is of an earlier session."""
         took = now - self.asked_at if self.asked_at > self.heard_at else 0
         self.reply_timeout = RESEND_MS if 2 * took <= RESEND_MS else min(2 * took, RESEND_MAX_MS)
 
     def update_caught_up(self, now: int, durable: int, end: int) -> None:
-        """An answer came: the follower is caught up as of the time at which the leader's log ended where it is now.
+        """Updates `heard_at`, `caught_up_at` and the target after an answer, by the rule in the module's docstring.
 
-        A target stands until it is reached. The leader sends ahead, so in a steady flow over a slow link no answer
-        covers all that the leader had at the answer before it.
+        A target stays until it is reached. If each answer set a new target, a follower on a slow link would reach none,
+        because the leader sends far ahead of the answers.
 
         Args:
-            durable: what the follower has.
+            durable: the offset below which the follower has everything, as `counted_offset` counts it.
             end: the leader's log end offset.
         """
         self.heard_at = now

@@ -1,12 +1,18 @@
-"""The leader of one replicated log: sends batches to its followers, hears how far they are, moves the high watermark.
+"""Leads one replicated log: pushes batches to the followers, takes their answers, and moves the high watermark.
 
-Owns one session with each follower, the batches that are not committed yet, and the high watermark with the rule by
-which it moves. It reads no clock, and decides neither the leader nor the ISR: it proposes changes of the ISR, and is
-told what became of them.
+It owns the batches that are not committed yet, and a `FollowerProgress` for each follower. It reads no clock, and
+decides neither the leader nor the ISR: it proposes changes of the ISR to the controller, and is told the result.
 
-A follower's session is (leader epoch, both incarnations, number). It begins with a probe, nothing is sent until the
-follower's log is known to end where it agrees with the leader's, and whatever goes wrong ends it: the next one begins
-with a probe at the place where this one's acknowledgements stopped.
+Unlike in Kafka, followers do not fetch. The leader sends *appends*: new batches from memory, or *copies* that it reads
+from its log for a follower that is behind. Messages may be lost or late, so they belong to a *session*, which is named
+by the leader epoch, both nodes' incarnations and a number. A session begins with a *probe*, an append without batches
+that asks whether the logs agree below an offset. No batch is sent until the follower's log ends at an offset up to
+which they agree. A problem ends the session, and the next one probes where the follower had got to. Acknowledgements of
+earlier sessions are ignored.
+
+The table shows one follower's states. The words in the column `on` are its answers (`AppendEntriesReply`). In a
+*resync*, a follower discards committed records and copies them again. An *observer* follows the metadata log without
+being a voter.
 
 ========== =============================== ========== =================================================================
 state      on                              next       effect
@@ -36,13 +42,14 @@ answers on their way stale. Only a long silence ends a session.
 Time in the link's queue (`follower_link`) ends no session. It does not count as lag either,
 unless the follower alone is slow, or its link is stalled.
 
-The high watermark moves to the offset that every member of ISR and pending ISR has (or a majority of the voters), as
-the topic's `fsync` counts; not before each of them has acknowledged the beginning of this epoch, not while the ISR is
-smaller than `min_insync`, and never back. A voted leader exposes it only beyond the beginning of its own epoch, so
-that nothing of an older epoch is committed by counting (Raft, section 5.4.2).
+The high watermark moves to the offset below which every member of the ISR, and every follower that is proposed for it,
+has all records: flushed with `fsync: always`, and else written. It does not move before each of them has saved the
+beginning of this epoch, and never moves back. Nothing new is committed while the ISR is smaller than `min_insync`. In
+the metadata log, a majority of the voters is enough, but only for an offset beyond the beginning of this epoch, so that
+no record of an older epoch is committed by counting replicas (Raft, section 5.4.2).
 
-It also waits for a follower outside the ISR that keeps up. Joining takes all that is committed, and in a steady flow a
-follower that is a little slower than the others would never have that.
+The high watermark also waits for a follower outside the ISR that keeps up. To join, a follower needs all committed
+records, and in a steady flow a follower that is a little slower than the others would never have them.
 """
 
 from __future__ import annotations
@@ -66,9 +73,12 @@ from zbroker.protocol.batch import BatchHeader, Buffer
 from zbroker.protocol.peer_messages import METADATA_TOPIC_ID, AppendEntries, AppendEntriesReply
 
 RETRY_MS = 100
+"""The pause before the next probe, after a problem that may be over at once."""
 FULL_MS = 1000
+"""The pause before the next probe, after a follower's disk was full or the leader's own read has failed."""
 EPOCH_START_FACTOR = 10
-"""How much longer than for catching up a node may take for one of thousands of new epochs, or of first records."""
+"""The factor by which a follower may exceed `max_lag_ms` while its node works through thousands of partitions, to save
+their new epochs or to create the files for their first records."""
 REMINDER_MS = 100
 """How long a follower that is idle may not know the newest high watermark."""
 BULK_FOR_MS = 1000
@@ -121,7 +131,7 @@ class Leader:
         isr: the in-sync replicas as committed, or the voters of the metadata partition.
         joining: those whose joining of the ISR was proposed and counts already.
         awaited: followers outside the ISR that keep up; the high watermark waits for them, so that they can join.
-        elr: others that may lead next.
+        elr: the eligible leader replicas, which are outside the ISR and may lead next.
         former: the replicas from before a running move; empty if there is no move.
         proposed: the ISR that is proposed, None where none is.
         sent_beyond: the offset below which something was sent to a follower in this epoch.
@@ -502,7 +512,7 @@ class Leader:
 
     @property
     def everyone_has_below(self) -> int:
-        """Below which offset every follower that is up has everything; 0 while one of them is not heard."""
+        """The offset below which every follower has all records; 0 while any follower is not streaming."""
         return min(
             (each.written if each.state == "streaming" else 0 for each in self.followers.values()), default=1 << 62
         )
@@ -510,7 +520,7 @@ class Leader:
     # Sessions ---
 
     def _begin_session(self, follower: FollowerProgress, base: int) -> None:
-        """Ends what was on with a follower, and asks whether the logs agree below an offset."""
+        """Begins a follower's next session, with a probe that asks whether the logs agree below an offset."""
         follower.begin_session()
         follower.began_at = self._now
         self._probe(follower, base)
@@ -527,12 +537,12 @@ class Leader:
         return follower.reply_timeout + follower.link.allowance + self.settings.max_lag_ms // 2
 
     def resume(self, node: str, offset: int, now: int) -> None:
-        """A follower has everything below an offset, by other ways than its log."""
+        """Probes a follower again that has got everything below an offset from a snapshot of the metadata."""
         self._now = max(self._now, now)
         self._begin_session(self.followers[node], offset)
 
     def mark_heard(self, node: str, now: int) -> None:
-        """A follower was heard, in its present start, by other ways than its acknowledgements."""
+        """Counts a follower as heard, after another message than an acknowledgement from its present incarnation."""
         self._now = max(self._now, now)
         follower = self.followers[node]
         follower.heard_at = self._now
@@ -746,7 +756,7 @@ class Leader:
         return passed
 
     def _new_high_watermark(self) -> int:
-        """Returns the offset that counts, or -1 while the rules of the module do not let the high watermark move."""
+        """Returns the offset below which all is committed, or -1 while the module's rules hold the high watermark."""
         settings = self.settings
         own = self.log.flushed_offset if settings.flushed else self.log.written_offset
         has_news = own > self.high_watermark or self._known_high_watermark > self.high_watermark
@@ -828,6 +838,7 @@ class Leader:
         return follower is not None and follower.state == "streaming" and follower.has_caught_up
 
     def _must_leave(self, node: str, now: int) -> bool:
+        """Returns whether a member has to leave the ISR: it is gone, cannot append, or has lagged for too long."""
         if node == self.settings.node:
             return False
         follower = self.followers.get(node)
@@ -896,7 +907,7 @@ class Leader:
         )
 
     def _may_lead_next(self, node: str) -> bool:
-        """Whether a follower may discard nothing that is committed: it might lead next."""
+        """Returns whether a follower could be elected next. Such a follower must not discard committed records."""
         return node in self.isr or node in self.joining or node in self.elr
 
 

@@ -12,6 +12,7 @@ from zbroker.core.log.log import Log
 from zbroker.core.replication.follower_progress import FollowerProgress
 
 SPARE_BYTES = 32 << 20
+"""The most disk space that a repair leaves free beyond its own need; see `room_to_begin`."""
 
 
 def confirmed_damage(log: Log) -> list[tuple[int, int]]:
@@ -36,8 +37,9 @@ def has_no_more(follower: FollowerProgress | None, log: Log) -> bool:
 def bytes_for_repair(log: Log, offset: int, *, has_kept_tail: bool) -> int:
     """Returns the disk space that it takes at most to copy a log again from an offset on.
 
-    The kept tail has the first segment unpacked, and the others as they are stored. The log itself has one of its
-    packed segments unpacked at a time.
+    A repair first saves what it cuts off as a *kept tail*, in case the leader cannot deliver it. That copy has the
+    first segment unpacked, and the others as they are stored. The log itself has one of its packed segments unpacked
+    at a time.
     """
     segments = [each for each in log.segments if each.end_offset > offset]
     unpacked = max((each.size for each in segments if each.packed_size), default=0)

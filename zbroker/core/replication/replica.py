@@ -1,7 +1,14 @@
-"""One node's copy of one partition: its log, and the role in which the log is kept.
+"""Switches one node's copy of a partition between leading and following, and passes events to the present role.
 
-Owns the change of roles: one at a time, in the order of their epochs, and never while the log is being cut. Never
-decides who leads: its owner hands it appointments, the controller's or its own election's.
+A `Replica` has a log, and at most one `Leader` or `Follower`, which lasts for one leader epoch. It never decides who
+leads. Its owner hands it each *appointment* (`LeaderAndIsr`), which comes from the controller or, for the metadata log,
+from an election. Appointments take effect in the order of their epochs, and wait while the log opens or a follower
+truncates it.
+
+A leader *resigns* if it cannot go on in its epoch, or if another replica would serve better, as when records are
+damaged here. It sets `has_resigned`, and the owner asks the controller for a new election. A *kept tail* is a copy of
+what a follower has cut off to repair damage (`log.kept_tails`). The replica releases it once the log has all committed
+records again, or cannot get them.
 
 ========= ======================================== ========= ===========================================================
 state     on                                       next      effect
@@ -254,9 +261,9 @@ class Replica:
         return self.leader_and_isr is not None and self.log.epoch_at(offset) < self.leader_and_isr.unverified_epoch
 
     def _keeps_tail(self, offset: int) -> bool:
-        """Returns whether a truncation keeps a copy.
+        """Returns whether a truncation at an offset first copies the discarded batches to the folder `cut-off`.
 
-        A replica that has kept running and is in sync keeps none. The leader has all committed records, and a
+        A replica that has kept running and is in sync keeps no copy. The leader has all committed records, and a
         fail-over would wait for the copy.
         """
         appointed = self.leader_and_isr
@@ -375,9 +382,9 @@ class Replica:
         self.leader.set_followers(others, self._now)
 
     def set_committed(self, offset: int) -> None:
-        """All below an offset is committed, as is known otherwise than by a leader's word; before it has a role.
+        """Sets the high watermark from another source than a leader, while the replica has no role.
 
-        What was known before does not count: it may be of a log that was discarded.
+        The earlier value does not count, even if it is higher: it may be of a log that was discarded.
         """
         assert self.leader is None
         assert self.follower is None
@@ -386,7 +393,7 @@ class Replica:
     # Messages ---
 
     def on_append_entries(self, sender: str, message: AppendEntries, batches: Sequence[Frame], now: int) -> None:
-        """A leader sends; it is answered even where it is not the one to follow."""
+        """Passes a leader's message to the follower, or refuses it if this replica does not follow that leader."""
         self._now = now
         leader_and_isr, follower = self.leader_and_isr, self.follower
         if leader_and_isr is not None and message.epoch < leader_and_isr.epoch:
@@ -422,7 +429,7 @@ class Replica:
     # Events and time ---
 
     def on_event(self, completion: Completion, now: int) -> LogEvent | None:
-        """A storage request of the log is done; the event is returned where it is the owner's."""
+        """Passes a completion to the log, and acts on its event. Returns the event if the owner may need it too."""
         self._now = now
         event = self.log.on_event(completion, now)
         match event:
