@@ -1,4 +1,20 @@
-"""What the leader of one partition of `__transactions` decides. It never waits, and sends nothing.
+"""Decides the transactions of the transactional ids in one partition of `__transactions`, as Kafka's coordinator does.
+
+A transaction writes to several partitions and groups, its *targets*, and must take effect in all of them or in none. So
+its outcome is decided in one place. A producer registers its id (`init`), names each target (`add`), and asks for a
+commit or an abort (`end`). The coordinator records the decision. Once that record is committed, the caller sends a
+marker to each target, and reports when all have it (`complete`). A new coordinator finds the decision in the records,
+and has the markers sent again. This class never waits, and sends nothing: it changes its state, and queues the records
+to append.
+
+An *instance* is one run of a producer with the id, known by its producer id and epoch. A higher epoch fences the
+earlier instances, and also the late requests of a transaction that has ended.
+
+After a crash of all nodes, or a start from disk images, an open transaction may have lost some of its targets or
+batches (`may_be_partial`). Its commit is then refused, unless the producer checks the transaction itself, or could not
+repeat it (`_describe_loss`).
+
+The table shows the states of one id:
 
 ========== ==================================== ========== ============================================================
 state      on                                   next       effect
@@ -16,8 +32,8 @@ open       commit while commits are paused      open       the same; no transact
 idle       nothing for `EXPIRE_IDS_MS`          idle       the id is forgotten
 ========== ==================================== ========== ============================================================
 
-The step to `idle` needs no record in time, since a new leader only sends the markers again. So it is written with the
-id's next record, or `COMPLETE_MS` later, and a busy producer pays no flush for it.
+The step to `idle` need not be recorded at once: without the record, a new coordinator only sends the markers again. So
+it is written with the id's next record, or `COMPLETE_MS` later, and a busy producer pays no flush for it.
 """
 
 from __future__ import annotations
@@ -55,9 +71,11 @@ COMPLETE_MS = 1000
 TARGETS_MAX = 10_000
 """Partitions and groups of one transaction: each of its records lists them all."""
 REQUEST_IDS_KEPT = 4
+"""How many of an id's last `init` requests are remembered, so that a late copy of one fences no newer instance."""
 TICK_RECORDS_MAX = 100
 """The most ids that one tick aborts. The same limit applies to completing ids, and to dropping ids."""
 LISTED_MAX = 1000
+"""The most ids in one reply to `ListTransactions`."""
 REPEATABLE_TIMEOUT_MS = 60_000
 """Up to this timeout, Kafka's default, a producer must expect that an outage aborts its transaction. A producer with a
 longer timeout may be unable to repeat the transaction: Flink commits after its checkpoint, so an abort loses data."""
@@ -72,7 +90,7 @@ class TransactionCoordinator:
         decided: the ids whose markers must be sent once all records so far are committed. The caller clears it.
         run_time: the cluster's run time in ms, set by the caller.
         refusal: why no record can be written now; set by the caller.
-        is_paused: a backup is reading its cut, so commits have to wait; set by the caller.
+        is_paused: a backup is reading where the partitions end, so commits have to wait; set by the caller.
         commits: how many commits this coordinator has decided.
     """
 
@@ -99,6 +117,7 @@ class TransactionCoordinator:
         self.is_paused = False
         self.commits = 0
         self._least_decision = leader_epoch << 32
+        """A marker's decision has the leader epoch above its low 32 bits, and the transaction's number in them."""
         self._new_producer_id = new_producer_id
         self._report = report
         self._changed: dict[str, Transaction | None] = {}

@@ -1,6 +1,7 @@
-"""The records of `__transactions`: the key is a transactional id, the value all that is known of it, as MessagePack.
+"""Encodes and decodes the records of `__transactions`, from which a new coordinator loads its state.
 
-Owns the layout. Never decides.
+A record's key is a transactional id. Its value is the id's whole state as MessagePack, so only the newest record of
+each id is needed. A tombstone says that the id has expired. `coordinator` decides what is written.
 """
 
 from __future__ import annotations
@@ -24,15 +25,20 @@ class Transaction(msgspec.Struct, frozen=True, omit_defaults=True):
     """A transactional id, and its present or last transaction.
 
     Attributes:
-        producer: who may go on.
+        producer: the producer id and epoch that may use the transactional id now.
         timeout: ms that a transaction may be open.
-        former: whom `producer` has replaced, for `cause`. None where that was another instance.
-        request_ids: of the latest inits, the newest last.
-        number: of the transaction; it grows for as long as the id is known.
-        started, updated: the cluster's run time when it was opened, and of this record; ms.
-        partitions: by topic id; with `groups`, what gets a marker.
-        marker: the last decision. `decided_for` wrote that transaction.
-        may_be_partial: all nodes have crashed since the producer's last init or end.
+        former: the producer id and epoch before the last change, by which a repeated or late request is recognised.
+            None if a new instance of the producer has taken over.
+        cause: why the epoch last changed.
+        request_ids: the ids of the latest `InitProducerId` requests, the newest last.
+        number: counts the id's transactions, for as long as the id is known.
+        started, updated: the cluster's run time when the transaction was opened, and when this record was made; ms.
+        partitions: the partitions that were added to the transaction, by topic id. Each gets a marker.
+        groups: the groups whose offsets were added. Each gets a marker too.
+        marker: the outcome of the last transaction that was decided.
+        decided_for: the producer id and epoch that wrote that transaction.
+        may_be_partial: all nodes have crashed since the producer's last init or end, so a part of its transaction may
+            be lost.
     """
 
     producer: Producer
