@@ -1,10 +1,15 @@
-"""The flushes and checkpoints of a log: when they are due, what they cover, and what is on disk after them.
+"""Decides when a log is flushed or gets a checkpoint, makes these requests, and tracks what is on disk after them.
 
-It owns the list of unflushed segments, the producer snapshots, and what is known of the checkpoint on disk. It makes
-the requests; the log decides when to submit them.
+It owns the list of unflushed segments, the list of *producer snapshots* (files with the producers' state at an offset),
+and what is known of the checkpoint on disk. The log decides when to submit the requests.
 
-A checkpoint is paid for by the scan that it spares a restart. A log that takes few records saves none by itself:
-`checkpoint_scheduler` looks after such logs.
+A flush is due as the topic's `fsync` says, or when much is unflushed. A flush may be *deferred* even with `fsync:
+always`: a follower that catches up appends batches that are committed already, so nobody waits for them.
+
+After a crash, recovery scans everything behind the checkpoint. A checkpoint writes several files, so it is worth saving
+only if it spares enough of that scan. A busy log therefore saves one after some megabytes. A log that takes few records
+saves none by itself. `checkpoint_scheduler` looks after such logs, and records their ends in the node's file
+`flushed-ends`, by which recovery notices that a log has lost its end.
 """
 
 from __future__ import annotations
@@ -56,7 +61,7 @@ class Checkpointer:
         is_due: a checkpoint is due, however little was written since the last one.
         is_flush_due: a flush is due, however recent the last flush is.
         ids: gives each checkpoint its id.
-        record_end_soon: has the end of the log in a folder saved in `flushed_ends`, before the next round.
+        record_end_soon: given the log's folder, asks `checkpoint_scheduler` to save the log's end without delay.
         checkpoint_id: the id of the checkpoint on disk, 0 if it has none or that is not known.
         defers_flush: nobody waits for the newest batch to be flushed.
         is_marked_in_use: the checkpoint on disk says that the log is in use, not closed.
@@ -262,7 +267,7 @@ class Checkpointer:
 
     @property
     def _size_to_share(self) -> int:
-        """See `Maintenance.size`."""
+        """The unflushed bytes, if the journal may flush them together with those of other logs; else 0."""
         if not self._log.settings.shares_flushes or len(self._unflushed) != 1 or self.has_unflushed_names:
             return 0
         ((base, size),) = self._unflushed.items()

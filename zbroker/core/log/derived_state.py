@@ -1,6 +1,11 @@
 """Rebuilds what can be derived from a log's batch headers: indexes and the producers' state.
 
-Recovery, truncation and reads share this. It runs inside storage requests, and never changes a segment.
+The producers' state has each producer's last batches and open transaction. A *producer snapshot* is a file with that
+state at one offset. Snapshots and indexes only save time: if a file is missing, damaged or too old, the headers are
+read instead. The exception is the snapshot at the log's first segment, which alone knows the producers of deleted
+segments. So it is built before these segments go (`SnapshotSource`).
+
+Recovery, truncation and reads share this module. It runs inside storage requests, and never changes a segment.
 """
 
 from __future__ import annotations

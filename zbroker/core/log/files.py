@@ -71,5 +71,5 @@ class Files(Protocol):
         ...
 
     def remove_folder(self, folder: str) -> None:
-        """Removes a folder with everything in it. Only the deletion of a topic does this."""
+        """Removes a folder with everything in it."""
         ...

@@ -1,7 +1,10 @@
-"""The file `flushed-ends`: how far each log of a node was on disk, beyond what the log's checkpoint says.
+"""Stores in the file `flushed-ends` how far each log of a node was on disk, beyond what the log's checkpoint says.
 
-Recovery notices by this file that a log has lost its end. A checkpoint tells the same, but replaces three files of one
-log, while this file is changed in place, with one flush for all logs.
+A segment that has lost its last batches looks like a shorter, intact segment. Recovery notices the loss only if
+something else says how far the log had got. A checkpoint does, but it replaces three files of one log, which is too
+costly for thousands of quiet logs. This file has one *entry* for each log, and is changed in place, with one flush for
+all. For example, if the checkpoint says 100, the entry 130, and the segments end at 120, the offsets 120 to 129 count
+as damaged.
 
 An entry counts only with the checkpoint whose id it has. A truncation below the entry's offset replaces that checkpoint
 first, so nothing ever has to be removed from the file. An entry that is damaged, unreadable or missing leaves what the

@@ -1,8 +1,17 @@
-"""Stores the batches of idle producers compactly: about 60 bytes for a producer with one batch.
+"""Stores what a partition remembers of idle producers in little memory: about 60 bytes for a producer with one batch.
 
-The producers are in blocks, encoded as a snapshot's file has them. A block never changes, so a snapshot shares it with
-the state, even while another thread saves the snapshot. `producer_state` decides who is idle, and takes a whole block
-back when it needs one of its producers. Pure.
+To recognise duplicates, a partition remembers each producer's last batches (`BatchMetadata`) for days. Each run of a
+short program is a new producer, so a script that runs every few seconds leaves very many that never write again. As
+Python objects they would take far more memory, and would be encoded again for each *producer snapshot*, the file in
+which the log saves this state.
+
+So `producer_state` moves idle producers into *blocks* of some hundreds. A block has their batches as MessagePack bytes,
+exactly as the snapshot's file has them, so saving a snapshot only joins the blocks' bytes. A block never changes, so
+another thread can save it while the log goes on. If one of its producers is needed again, `producer_state` decodes the
+whole block, and removes it here.
+
+A producer may have more batches in memory than a snapshot saves. They are needed for a *rollback*, which takes the
+state back to an earlier offset when the log is truncated. A block keeps them separately. The module is pure.
 """
 
 from __future__ import annotations
@@ -28,16 +37,17 @@ _decode = msgspec.msgpack.Decoder(Batches).decode
 
 
 class IdleBlock:
-    """Some producers' batches.
+    """The encoded batches of some idle producers.
 
     Args:
-        to_save: returns the last of a producer's batches, which a snapshot has.
+        to_save: given a producer's batches, returns the last few, which belong into a snapshot.
 
     Attributes:
-        ids: of the producers, sorted.
-        pairs: each id and its batches to save, as in a MessagePack map.
-        oldest_run_time, newest_run_time: of the producers' last batches.
-        written_offset: how far the log was written when the block was made.
+        ids: the producers' ids, sorted.
+        pairs: each id and its batches to save, encoded as the keys and values of a MessagePack map, without its head.
+        oldest_run_time, newest_run_time: the range of the run times of the producers' last batches. It tells without
+            decoding whether none, some or all of the producers have expired.
+        written_offset: how far the log was written when the block was made. All of its batches lie below this offset.
     """
 
     __slots__ = ("_earlier", "ids", "newest_run_time", "oldest_run_time", "pairs", "written_offset")
@@ -47,14 +57,15 @@ class IdleBlock:
     ) -> None:
         saved = {producer: to_save(entries) for producer, entries in batches.items()}
         earlier = {producer: entries[: -len(saved[producer])] for producer, entries in batches.items()}
-        # Copies: each of the batches' own numbers would keep Python from freeing the MiB of memory around it.
+        # The array copies the numbers. A reference to a batch's own int object would keep Python's allocator from
+        # freeing the whole arena, of one MiB, in which that object lies.
         run_times = array("q", (entries[-1].run_time for entries in batches.values()))
         self.ids = array("q", sorted(batches))
         self.pairs = _encode_pairs(saved)
         self.oldest_run_time, self.newest_run_time = min(run_times), max(run_times)
         self.written_offset = written_offset
         self._earlier = _encode({producer: entries for producer, entries in earlier.items() if entries})
-        """The other batches, which a rollback may need."""
+        """The batches before those to save, which a rollback may need."""
 
     def saved_batches(self) -> Batches:
         """Returns the batches that a snapshot has."""
@@ -76,7 +87,8 @@ class IdleProducers:
     def __init__(self) -> None:
         self.blocks: tuple[IdleBlock, ...] = ()
         self._ids: dict[int, array[int]] = {}
-        """The ids of all blocks, by their remainder of `ID_LISTS`. A new producer is not sought in each block."""
+        """The ids of all blocks, in sorted lists by `id % ID_LISTS`. One search here shows that a producer is new,
+        which would otherwise take a search in each block."""
 
     def __len__(self) -> int:
         return sum(map(len, self._ids.values()))
@@ -101,12 +113,15 @@ class IdleProducers:
         return _find_block(self.blocks, producer)
 
     def beside(self, others: Batches) -> Mapping[int, list[BatchMetadata]]:
-        """Returns the batches to save of the producers that are idle now, together with those of other producers."""
+        """Returns the producers for a snapshot: those that are idle now, and `others`, which are not in any block."""
         return SavedProducers(self.blocks, others) if self.blocks else others
 
 
 class SavedProducers(Mapping[int, list[BatchMetadata]]):
-    """A snapshot's producers. Reading them in order decodes one block at a time, and saving them decodes none."""
+    """A snapshot's producers, as one mapping over blocks and ordinary lists of batches.
+
+    Reading them in order decodes one block at a time, and saving them decodes none.
+    """
 
     def __init__(self, blocks: Sequence[IdleBlock], others: Batches) -> None:
         self._blocks = blocks

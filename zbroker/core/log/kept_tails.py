@@ -1,8 +1,16 @@
 """Keeps what a damaged replica truncates, until its log has these records again.
 
-The leader may have damage that nobody has found yet, so a *kept tail* may have the only intact copy of a record. It is
-a folder `END.kept` of segment files in the log's folder, and answers for the offsets below END. The follower reads from
-it what the leader does not deliver. In the end the tail is deleted, or moved to `set_aside`.
+A follower repairs damage by cutting its log before it, and copying the rest from the leader. That cuts off intact
+records too. The leader may have damage there that nobody has found yet, so the follower would destroy the only intact
+copy. It therefore first saves what it cuts off as a *kept tail*: a folder `END.kept` of segment files in the log's
+folder, of which the offsets below END count.
+
+For example, offset 10 is damaged here, and 50 at the leader. The follower keeps 10 to 99 (`KeepTail`), truncates to 10,
+and copies 10 to 49 from the leader. The leader cannot deliver 50, so the follower goes on from its kept tail
+(`ReadTails`).
+
+In the end the tail is deleted, or moved to `set_aside` if it may have acknowledged records that the log still lacks
+(`ReleaseTails`).
 """
 
 from __future__ import annotations
@@ -25,7 +33,9 @@ from zbroker.errors import DiskFull
 from zbroker.protocol.batch import BatchHeader, Buffer, iter_batches, payload_intact
 
 READ_BYTES = 4 << 20
+"""One `ReadTails` stops after about so many bytes, which it holds in memory."""
 ALL_EPOCHS = 1 << 62
+"""As `ReleaseTails.below_epoch`: a missing batch of any epoch may have been committed."""
 
 
 class KeepTail(StorageRequest):

@@ -1,5 +1,6 @@
-"""`Log` as its parts see it: the checkpointer, the reader, retention and the cleaner.
+"""Declares what a log's parts, such as its checkpointer, reader, retention and cleaner, may use of the `Log`.
 
+`Log` imports its parts, so they cannot import it without a cycle. They are typed against the protocols here instead.
 Each part owns its own state, reads that of the log, and asks the log for what only the log may do.
 """
 

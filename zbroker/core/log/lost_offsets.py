@@ -1,8 +1,13 @@
-"""The file `lost-offsets`: the offsets whose records a log is known to have lost.
+"""Stores in the file `lost-offsets` which records a log is known to have lost, for the finding `records_lost`.
 
-A follower skips the offsets that its leader has lost. They are then before the log's start, where they look deleted.
-Only this file tells the difference, so it is saved before the log is begun anew. A leader learns of a lost end from a
-reader that had read it, and saves the file with its next checkpoint.
+Some losses leave no trace in the segments:
+
+- The leader has lost the beginning of its log, and a follower begins anew behind these offsets. They are then before
+  the log's start, where they look deleted. Only this file tells the difference, so it is saved before the log is begun
+  anew.
+- The log has lost its end, and new records get the same offsets (`is_reused`). The leader learns of that from a reader
+  that had read further, and saves the file with its next checkpoint.
+- An open transaction is aborted because its outcome is lost. The leader records its first offset in the same way.
 """
 
 from __future__ import annotations
@@ -16,6 +21,7 @@ MAGIC = b"ZBLO"
 LOSS_SHOWN_MS = 24 * 3_600_000
 """How long `records_lost` lasts. Nothing is left to repair, so only time can end it."""
 EARLIER_MAX = 8
+"""The most earlier losses that are kept beside the newest."""
 
 
 class LostOffsets(msgspec.Struct, array_like=True, frozen=True):

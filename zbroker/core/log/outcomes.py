@@ -1,7 +1,12 @@
 """Finds out whether a stored transactional batch is committed or aborted, by finding its marker.
 
-A marker is either a few headers ahead in the same segment, or listed in the index of its own. So nothing is kept for
-each abort, and a batch counts as committed only on a marker's word. Runs inside storage requests.
+Aborted batches stay in the log, so committed reads and compaction have to tell them from the others. A batch's outcome
+is in the marker that ends its transaction, later in the same log. A *near* marker lies in the segment in which its
+transaction began, fewer than `NEAR_OFFSETS` offsets behind that beginning, and is found by reading the next headers.
+Any other marker is *far*, and is listed in the index of the segment that contains it.
+
+So, unlike in Kafka, no list of aborted transactions is kept, and a batch counts as committed only if its marker is
+found and says so. Runs inside storage requests.
 """
 
 from __future__ import annotations

@@ -1,5 +1,10 @@
 """Finds where a log ended at a moment before it was opened, from the stamps in its batches' headers.
 
+A client may ask where a partition's readable records ended some time ago (`ListOffsets` with `ago`), to read everything
+that has come since. A leader remembers its recent ends in memory. For a moment before its memory begins, as after a
+restart, only the log can tell. An offset that is too early makes the client read more, while one that is too late would
+make it miss records. If a transaction was open at that moment, the readable records ended at its first batch.
+
 The records' timestamps cannot tell, since devices have wrong clocks. Run times can: two batches are at least as far
 apart as their run times. But run time stands still while the whole cluster is down, so the last batch's age is also
 taken from its append time, if that clock was set.

@@ -1,10 +1,14 @@
-"""The state of idempotent producers in one partition: tells whether a batch is new, a duplicate or out of order.
+"""Tells whether an idempotent producer's batch is new, a duplicate or out of order, and tracks open transactions.
 
-The state follows from the log's headers alone, so every replica has the same. Idle producers expire by run time, not by
-the clock: a leader whose clock is wrong forgets nobody.
+A producer that gets no answer sends its batch again, and the partition must store it only once. As in Kafka, each batch
+has a producer id, an epoch and sequence numbers. For each producer, the last five written batches are remembered, and
+all that are not written yet. The state follows from the log's headers alone, so every replica has the same. Idle
+producers expire by run time, not by the clock: a leader whose clock is wrong forgets nobody.
 
-For each producer the last five written batches are remembered, and all that are not written yet. The state is rolled
-back with the log, down to `rollback_limit`: batches that newer ones pushed out are kept aside for a while.
+A *producer snapshot* is this state at one offset, saved in a file, so that a restart reads only the later headers. A
+*rollback* takes the state in memory back to an earlier offset, after a truncation or a failed write. For that, the
+batches that newer ones have pushed out are kept aside for a while. Below `rollback_limit`, the state has to be rebuilt
+from a snapshot instead.
 
 An outbox may repeat its last batch after months. So the newest producer id of each outbox stays for a year, and its
 earlier ids expire like all others (see `protocol.outbox_epochs`).
@@ -12,7 +16,8 @@ earlier ids expire like all others (see `protocol.outbox_epochs`).
 Each run of a short program is a new producer, so idle producers are stored compactly (see `idle_producers`). That
 changes no answer: whatever concerns such a producer wakes it first.
 
-A transactional producer also has an open transaction or a last marker. From those follows the last stable offset. Pure.
+A transactional producer also has an open transaction or a last marker. An open transaction's *hold* is its first offset
+that is still in the log. The last stable offset cannot pass the lowest hold. The module is pure.
 """
 
 from __future__ import annotations
@@ -103,7 +108,8 @@ class ProducerStates:
         rollback_limit: the smallest offset to which `rollback` is exact.
         transactions: the transactional producers.
         transactional_end: the offset after the newest transactional batch or marker that was appended, or 0.
-        fence_end: the same for a producer's fence, which is a blank. It is not saved.
+        fence_end: the offset after the newest blank that was appended to fence a producer's lower epochs, or 0. It is
+            not saved.
     """
 
     BATCHES_RETAINED = 5
@@ -254,9 +260,10 @@ class ProducerStates:
         self.written_offset = header.base_offset + header.span
 
     def skip_to(self, offset: int) -> None:
-        """A scan has found no further batch below an offset.
+        """Continues a scan at an offset, below which it has found no further batch.
 
-        What it could not read may have been a marker, so a new one must not decide the batches before the gap.
+        What the scan could not read may have been a marker. So open transactions begin anew behind the gap, and a later
+        marker does not decide the batches before it.
         """
         if offset > self.written_offset:
             for producer in self._holds:
@@ -477,7 +484,10 @@ class ProducerStates:
         return None
 
     def move_hold(self, producer: int, old: int, new: int | None) -> None:
-        """A transaction's batches are deleted from `old` on, up to `new` or altogether. It may have ended meanwhile."""
+        """Moves a transaction's hold from `old` to `new` after a deletion, or drops it if `new` is None.
+
+        Does nothing if the hold is no longer at `old`, as when the transaction has ended meanwhile.
+        """
         if self._holds.get(producer) == old:
             del self._holds[producer]
             if new is not None:

@@ -23,9 +23,11 @@ INTERVAL_MS = 1000
 TRIES = 10
 """How often a request fails before it skips bad blocks."""
 RECOVERY_TRIES = 60
-"""The same for recovery, which then replaces what can be rebuilt, or copied from another replica."""
+"""How often a recovery fails before it skips bad blocks. It then replaces what can be rebuilt, or copied from another
+replica."""
 BAD_BLOCKS_MS = 60_000
-"""For how long other requests then do not wait. Each read near a bad block fails, and clients would time out."""
+"""Once a request has used up its tries, other requests skip bad blocks after their first error, for so long. Each read
+near a bad block fails, and clients would time out if each waited through all tries."""
 RECHECK_MS = 3000
 """For how long unreadable records are not tried again. Each try scans their segment."""
 RANGES_SHOWN = 5

@@ -4,6 +4,9 @@ Everything below the checkpoint is trusted, and everything behind it is scanned;
 log is. A scan may read from the page cache, so what it finds is flushed before it counts. After a flush that failed, it
 is copied to new files first. Unknown files are never touched. Runs inside a storage request.
 
+Recovery also finishes a swap of compacted segments or a full truncation that the crash has interrupted, and restores
+the indexes, the epoch table and the producers' state. A *hole* is bytes or offsets without a valid batch.
+
 A torn tail is truncated, while damage is kept and skipped by readers. Unreadable bytes are a torn tail where no valid
 batch follows them. Where batches do follow, the hole is a torn write, and the log ends before it, if it is behind the
 checkpoint, had not been flushed, and looks like blocks that never reached the disk (`torn_writes`). Without a usable

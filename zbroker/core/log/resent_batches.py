@@ -1,8 +1,13 @@
 """Takes batches out of `set_aside` once the committed log has them again, because their producer has resent them.
 
-The proof is in the log's own batches, since its producer state forgets producers, and skips sequences after a loss.
-Each record must be there with the same producer id, epoch, sequence and content, however the records are grouped.
-Every other batch stays set aside. Never changes the log.
+A follower sets aside the batches that a new leader lacks, if they may have been acknowledged. That raises a finding for
+the operator. But often they were not acknowledged, and their producer sends them again to the new leader. Nothing is
+lost then, and an operator who produced them again would make duplicates.
+
+So the log's committed batches are searched for them. Each record must be there with the same producer id, epoch,
+sequence and content, however the records are grouped into batches. The producers' state in memory would be no proof,
+since it forgets producers, and skips sequences after a loss. Every other batch stays set aside. The search never
+changes the log.
 
 A file is copied to `cut_off`, and then replaced or removed in one step. After a restart the search begins again.
 """
@@ -31,6 +36,7 @@ from zbroker.protocol.markers import plain_header
 SLICE_BATCHES = 2000
 """How many of the log's batches one request looks at. The log's checkpoints wait meanwhile."""
 RETRY_MS = 30_000
+"""The pause after a failed request, before the search begins again."""
 
 
 class _Batch(msgspec.Struct):

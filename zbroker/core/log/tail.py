@@ -1,6 +1,10 @@
-"""The tail of a log: batches that are appended and not written yet, grouped into the write requests to come.
+"""Collects the batches that are appended to a log and not written yet, its *tail*, into the next write requests.
 
-It owns the active segment's future size, and decides when to roll the segment.
+A log has one write under way at a time. Batches that arrive meanwhile join the last waiting write, so that they share
+its system call and its flush. A new write begins with a new segment, with a new leader epoch, or at `WRITE_MAX`.
+
+Each batch gets its position and its index entry when it is appended. So the tail knows the size that the active segment
+will have, and decides when to roll it. If a write fails on a full disk, `reset` takes all that back.
 """
 
 from __future__ import annotations

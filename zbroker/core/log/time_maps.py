@@ -1,7 +1,9 @@
 """Decides what a read of a period passes over, from the time maps that a log has in memory.
 
-It keeps the summary (`TimeMap.whole`) of each segment that was searched, so that a later read passes over the segment
-without touching the disk, and the complete maps of the last few. `time_map` does the work on files.
+Timestamps need not rise with the offsets, so the records of one hour may lie anywhere in a log. A time map divides a
+segment into *parts*, and says which timestamps each may have. A read can skip the parts that have none of its period.
+Only the last few complete maps stay in memory. Of every other segment that was searched, a summary (`TimeMap.whole`)
+stays, so that a later read passes over the segment without touching the disk. `time_map` does the work on files.
 """
 
 from __future__ import annotations

@@ -1,7 +1,12 @@
-"""The file work of each operation that changes a log: appends, flushes, checkpoints, truncation, deletion.
+"""Does the file work of each operation that changes a log: appends, flushes, checkpoints, truncation and deletion.
 
-The log has decided what to write where. The requests here own the order of the steps, on which it depends what a crash
-leaves, and say why it is as it is.
+The log has decided what to write where, and these storage requests carry it out, as a rule on a disk's thread. A crash
+may come between any two steps of a request, and recovery must then find a consistent log. So the order of the steps
+matters, and each request's docstring gives it with its reasons.
+
+Beside its segments and its checkpoint, a log has an *epoch table* (where each leader epoch begins), *producer
+snapshots* (the producers' state at an offset), and the *cleaner's state* (what compaction has done). A *swap* puts a
+compacted segment in the place of old ones. A request's `token` is the caller's, and comes back in the log's event.
 """
 
 from __future__ import annotations

@@ -4,7 +4,8 @@ First it reads the keys of the part that is not compacted yet into a map from ke
 memory reaches. Then it copies all segments, from the log's start to there, into new ones. These stay:
 
 - the newest record of each key, as far as the map knows, and every record without a key;
-- tombstones and the markers of transactions until their grace is over;
+- tombstones and the markers of transactions until their *grace* is over: the time after their first compaction in which
+  readers and followers can still get them;
 - other control batches, and batches whose records cannot be decoded, as they are;
 - the headers of each producer's last batches, by which duplicates are recognized, and its last marker;
 - the header of a new segment's last batch, so that the segment ends at the same offset.
@@ -213,7 +214,11 @@ class Compaction:
             position += header.size
 
     def _write_marker(self, writer: _SegmentWriter, batch: Buffer, header: BatchHeader) -> None:
-        """Writes a marker, unless it is due. A producer's last one fences it, and tells late copies from new ones."""
+        """Copies a marker, unless its grace is over.
+
+        A producer's last marker always stays: it fences the producer's older epochs, and tells late copies of the
+        marker from new markers.
+        """
         is_due = header.base_offset < self.plan.tombstones_removable_below
         if is_due and header.base_offset not in self._producer_batches:
             writer.drop(header, new=True)

@@ -9,11 +9,12 @@ began. Each call of `advance` derives the next step from the log's state:
 3. It searches each segment, and rewrites those with an erased record. In a compacted topic, a compaction does that.
 4. A new file waits for `swap_delay_ms`, and then replaces its segment in this replica's time slot, during which no
    other replica does so. So SD cards that lose confirmed writes cannot lose a segment on all replicas.
-5. It has the journal removed, and then the log's tails in `cut-off`.
+5. It has the journal removed, and then the log's tails in `cut-off`, since both may have copies of the records.
 6. It waits for `swap_delay_ms` again, so that none of this can be lost, and saves the file `erased`.
 
 A truncation ends the pass. A segment with damage stays as it is, and keeps the pass from ending until it is repaired or
-deleted. So does a kept tail.
+deleted. So does a *kept tail*, the copy of records that a follower has cut off for a repair, which may have erased
+records too. A `Rule` is one erasure as it applies to this partition.
 """
 
 from __future__ import annotations

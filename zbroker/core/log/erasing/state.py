@@ -4,7 +4,9 @@
 and searches its segments again. So whatever may bring old records back removes it first.
 
 A rewritten segment replaces the old one by a single renaming, and the checkpoint follows later. A power cut may keep
-either without the other. While `erasing` exists, recovery therefore believes a whole segment rather than its row.
+either without the other, and a segment of another size than the checkpoint says would look damaged. So the empty file
+`erasing` is created first. While it exists, recovery accepts a sealed segment of any size that has intact batches up to
+its end offset.
 """
 
 from __future__ import annotations

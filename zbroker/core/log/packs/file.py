@@ -1,8 +1,11 @@
-"""The file of a packed segment, `N.pack`: its layout, and reads of it. Such a file never changes.
+"""Lays out and reads the file of a packed segment, `N.pack`. Such a file never changes.
 
-It has a head, blocks, a table of the borders between the blocks, and the head again. A block holds a pack, or batches
-that stay as they are, and repeats its own borders. So a damaged head or table loses nothing, and a damaged block loses
-only its own batches.
+The rest of the log addresses a segment by the positions of its plain form. So `PackedFile.read` takes such a position,
+finds the blocks that cover it, and rebuilds their original batches.
+
+The file has a head, blocks, a table of the borders between the blocks, and the head again. A block holds a pack, or
+batches that stay as they are, and repeats its own borders. So a damaged head or table loses nothing, and a damaged
+block loses only its own batches.
 
 Layout, little-endian. The head and the table are in the envelope of `durable_file`.
 

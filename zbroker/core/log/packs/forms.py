@@ -1,4 +1,7 @@
-"""Changes the form of a segment between `N.log` and `N.pack`. Runs inside storage requests.
+"""Changes the form of a segment between plain (`N.log`) and packed (`N.pack`). Runs inside storage requests.
+
+A sealed segment is packed to save disk (`PackWriter`, `exchange`). It is made plain again before it is truncated
+(`unpack`), since a packed file never changes. At a start, `settle` chooses one form of each segment that has both.
 
 Both directions take the same steps: write a temporary file, flush it, rename it, flush the folder, remove the old
 file, and flush the folder again. So a crash leaves one form, or both forms with the same batches. The last flush keeps

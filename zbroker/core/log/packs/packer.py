@@ -1,5 +1,9 @@
 """Decides which segment of a log is packed next, and in which steps. It stores nothing, and does no I/O.
 
+A segment of small batches consists mostly of headers, and takes far less disk as packs. So each sealed, committed
+segment is encoded in slices, and written to a temporary file. The *exchange* then puts that file in the place of the
+plain one. A segment stays plain if packing does not halve it, or if it has damage. Compacted topics are not packed.
+
 ========== ================================================ ==========
 state      on                                               next
 ========== ================================================ ==========
@@ -16,8 +20,8 @@ any        an error, or `abort`; a write or exchange ends   discarding
 discarding no temporary file is left                        idle
 ========== ================================================ ==========
 
-Packs have no flush marks, by which recovery tells damage from a torn write. So the exchange waits for a checkpoint,
-behind which recovery begins.
+Packs have no flush marks, by which recovery tells damage from a torn write. So the exchange waits for a checkpoint
+that covers the segment: recovery scans only what follows a checkpoint.
 
 A cheap SD card confirms flushes that it has not done yet, and all replicas pack a segment at about the same time. So a
 finished file waits for `SWAP_DELAY_MS` before it replaces the only other form of its records. Other segments are packed
@@ -52,7 +56,8 @@ RETRY_MS = 1000
 FULL_DISK_RETRY_MAX_MS = 60_000
 SWAP_DELAY_MS = 300_000
 LOOKS_A_CHECKPOINT = 100
-"""So many sealed segments that had to be read after a start are worth a checkpoint, which spares the next start."""
+"""A checkpoint is saved after so many sealed segments had to be read only to learn their packed size, or that they do
+not shrink. The checkpoint records both, which spares the next start these reads."""
 
 
 class PackTools(msgspec.Struct, frozen=True):
@@ -109,7 +114,8 @@ class Packer:
         hurries: something on this node waits for packing, so the next slices are encoded urgently. At `start`, it
             is this log that cannot wait, so no file is delayed.
         is_ready: a finished file waits for `make_exchange`. The log asks after every write, so this is no property.
-        has_looked_in_vain: the last segment was there at the start, and does not shrink. Thousands may follow.
+        has_looked_in_vain: the segment that was tried last is from before the node's start, and does not shrink.
+            Thousands of such segments may follow.
         saved_bytes: by how much the packed segments are smaller than their plain forms.
     """
 
