@@ -14,6 +14,8 @@ offline. `checkpoint_scheduler`, its file `flushed_ends`, and the `inventory` ar
 `removed_times` and `past_end` read from the batch headers what the log had at earlier times. `time_map` and
 `time_maps` know which parts hold which times, so that the read of a period passes over the others.
 `producer_state` remembers a `batch_metadata` for each recent batch, and has `idle_producers` store them compactly.
+`journal` lets many logs share a flush, and `erasing` removes erased records. `kept_tails` saves what a repair cuts off,
+and `lost_offsets` records losses that the segments do not show.
 `packs` stores sealed segments of small batches in less space, below all of these.
 """
 

@@ -6,7 +6,7 @@ other logs there is a round once a minute:
 1. If a restart would scan more than `SCAN_BUDGET` in all, the logs with the most to scan get a checkpoint, provided
    that it is worth what it costs. These checkpoints are spread over half of the round, because on a slow card every
    record would wait behind them if they came at once.
-2. Every log that has grown is flushed, and its end goes into the file `flushed-ends`. That costs one write for all
+2. Every log that has grown is flushed, and its end goes into the file `flushed-ends`. That file takes one flush for all
    logs, and lets recovery notice if a disk has lost records behind a log's checkpoint.
 
 A log's first flushed record does not wait for a round: its end is saved soon.

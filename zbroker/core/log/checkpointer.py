@@ -8,8 +8,8 @@ always`: a follower that catches up appends batches that are committed already, 
 
 After a crash, recovery scans everything behind the checkpoint. A checkpoint writes several files, so it is worth saving
 only if it spares enough of that scan. A busy log therefore saves one after some megabytes. A log that takes few records
-saves none by itself. `checkpoint_scheduler` looks after such logs, and records their ends in the node's file
-`flushed-ends`, by which recovery notices that a log has lost its end.
+saves one only for other reasons, such as a new segment or its closing. `checkpoint_scheduler` looks after such logs,
+and records their ends in the node's file `flushed-ends`, by which recovery notices that a log has lost its end.
 """
 
 from __future__ import annotations

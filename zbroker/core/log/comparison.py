@@ -1,9 +1,13 @@
 """Compares two replicas of a log offline: whether both have the same batches, byte for byte, over their common offsets.
 
+`zbroker log verify` uses this to find replicas that have diverged, which no check of one replica can show. The files
+themselves cannot be compared, because even correct replicas differ in some ways.
+
 Segments may begin and end at different offsets, and flush marks differ: each replica writes its own. Each replica is
 compacted on its own, too. A batch that is marked `COMPACTED` may lack records that the other replica has, and batches
 before it may be missing; the records that both have are the same. It is not transactional any more, and may be a blank
-in place of a marker. Replicas also erase one after the other, so a record may be nil in only one of them.
+in place of a marker. Replicas also erase one after the other, so a record may have been erased (nil) in only one of
+them.
 
 Never changes a file.
 """

@@ -1,8 +1,9 @@
-"""The folder `cut-off`: the last tails that were cut off a node's logs after ordinary crashes and fail-overs.
+"""Keeps in the folder `cut-off` the last tails that were cut off a node's logs after ordinary crashes and fail-overs.
 
-With sound disks, the cluster has every record of such a tail that it has promised to keep. A node cannot prove that the
-disks are sound, so it keeps the tails for `zbroker log show`. They are no finding, new ones push out the oldest, and a
-full disk keeps none. Records that may have no other copy go to `set_aside`.
+A *tail* is the end of a log that recovery or a follower discards, such as a torn write, or batches that the new leader
+lacks. With sound disks, the cluster has every record of such a tail that it has promised to keep. A node cannot prove
+that the disks are sound, so it keeps the tails for `zbroker log show`. They raise no finding, new ones push out the
+oldest, and a full disk keeps none. Records that may have no other copy go to `set_aside`.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""Ranges of offsets that are known to be unreadable, each (first offset, offset after the last).
+"""Merges and subtracts ranges of damaged offsets, and makes the errors that readers get for them.
 
-Recovery, reads and compaction find them. The log remembers a range until its segments are deleted.
+A range is (first offset, offset after the last). Recovery, reads and compaction find such ranges. The log remembers a
+range until its records are deleted, repaired from another replica, or found readable again. A reader's error names
+the range, so that the reader can continue behind it.
 """
 
 from __future__ import annotations

@@ -5,9 +5,9 @@ records too. The leader may have damage there that nobody has found yet, so the 
 copy. It therefore first saves what it cuts off as a *kept tail*: a folder `END.kept` of segment files in the log's
 folder, of which the offsets below END count.
 
-For example, offset 10 is damaged here, and 50 at the leader. The follower keeps 10 to 99 (`KeepTail`), truncates to 10,
-and copies 10 to 49 from the leader. The leader cannot deliver 50, so the follower goes on from its kept tail
-(`ReadTails`).
+For example, both logs end at 100. Offset 10 is damaged here, and 50 at the leader. The follower keeps 10 to 99
+(`KeepTail`), truncates to 10, and copies 10 to 49 from the leader. The leader cannot deliver 50, so the follower goes
+on from its kept tail (`ReadTails`).
 
 In the end the tail is deleted, or moved to `set_aside` if it may have acknowledged records that the log still lacks
 (`ReleaseTails`).

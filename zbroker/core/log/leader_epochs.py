@@ -3,6 +3,9 @@
 It answers where an epoch ended, by which a follower finds out how far its log agrees with the leader's before it
 truncates (KIP-101, KIP-279, KIP-320). Epochs without records are kept, too: a follower that forgot one could accept
 batches of a leader that has been replaced. Never touches a file.
+
+For example, if the leader's table has the entries (3, 0) and (5, 80), epoch 3 ends at offset 80. A follower whose
+records of epoch 3 go on to offset 100 has to truncate to 80.
 """
 
 from __future__ import annotations

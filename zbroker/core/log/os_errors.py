@@ -1,8 +1,8 @@
-"""What an error of the operating system means for a log: whether the log can go on, and what to do about it.
+"""Decides what an error of the operating system means for a log: whether the log can go on, and what helps.
 
 Errors in the table `LIMITS` are limits of the system, such as a full disk. The request fails without changing
-anything, and the log goes on once a probe succeeds. A read that fails is repeated (`read_retries`). Every other error
-is a failure of the disk: nobody knows what was written, and the node stops.
+anything, and the log goes on once a *probe*, a trial write of a temporary file, succeeds. A read that fails is repeated
+(`read_retries`). Every other error is a failure of the disk: nobody knows what was written, and the node stops.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ time may be too late, which costs a needless warning, but is never too early. A 
 keep the time in the future, so no record counts as newer than the arrival of the last removed batch.
 
 A move measures only the records that it removes. Files are deleted only as a whole, so its first segment may still have
-records that earlier moves have removed. These must not count again. Either their time was already limited to their
-arrival, or `--afresh` has declared them *void*: they are computed again, so their removal loses nothing.
+records that earlier moves have removed. These must not count again. Their time may have been limited to their arrival
+then, or `--afresh` may have declared them *void*: they are computed again, so their removal loses nothing.
 
 Runs inside a storage request, and as a rule reads only the two ends of what is removed. If the first segment's newest
 record is one of an earlier move, it also reads the headers of the batches that this segment loses now.

@@ -1,4 +1,10 @@
-"""Copies bytes of a segment to another file, for `set_aside`, `cut_off` and recovery. Never changes the segment."""
+"""Copies bytes of a segment to another file, before they are cut off their log or their file is replaced.
+
+What a truncation discards may be needed later, so `set_aside`, `cut_off` and `kept_tails` save it first. `copy_part`
+makes a segment file of its own, named after its first offset, so that the code that reads logs can read it too. The
+file gets its name only once it is flushed, so a crash leaves no half copy under that name. Damaged bytes are copied as
+well. The module never changes the original segment.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Keeps what a follower or recovery has to truncate, if it may be the only copy of acknowledged records.
 
+That happens, for example, if a new leader has lost records that a follower still has. The follower must make its log
+equal to the leader's, but an operator may want to produce these records again.
+
 Each copy is a segment file in the folder `set-aside` of the data folder, where deleting or moving a topic does not
 touch it. `zbroker log show` reads it. It is a finding until an operator removes it. A node removes only the batches
 that its log has again (`resent_batches`).

@@ -1,5 +1,8 @@
 """Continues a follower's log behind records that it cannot copy, because they are damaged at its leader.
 
+Otherwise the follower would wait at the damage for ever, and none of the later records would get their copy. If its log
+ends at 50, and the leader cannot read 50 to 59, it begins a new segment at 60.
+
 The result is what recovery makes of a segment that has lost its end: the offsets stay in the log, and count as damaged.
 So readers are told of them, and the log is repaired like any other once a replica with these records leads.
 """

@@ -1,6 +1,6 @@
 """A segment's time map, which says which of its parts hold which times, and the file work that makes and keeps it.
 
-Timestamps need not rise with the offsets, so without a map the read of a period would have to decode every batch. A
+Timestamps need not rise with the offsets, so without a map the read of a period would have to go on to the log's end. A
 *part* is some consecutive batches, and its *spans* are a few ranges of time that cover all their timestamps.
 
 A batch's header has no lowest timestamp, so a map is made by decoding the timestamps. That happens in slices when a

@@ -1,5 +1,9 @@
 """Checks a partition's folder offline: every batch, and whether the other files fit the segments.
 
+This is the check behind `zbroker log verify`. A node trusts what its checkpoint covers, so damage there may stay
+unnoticed until somebody reads it. Here every segment is read whole, and compared with the checkpoint, its index and the
+*epoch table*, which says where each leader epoch begins. The result has a sentence for each problem.
+
 It never changes a file. Beside a running node, it may find the last batch half written.
 """
 

@@ -6,13 +6,15 @@ discards what it has beyond, accepts the probe, and then appends what follows. O
 `diverged`, and the leader probes at a lower offset. A lost append ends the session with the answer `gap`. The
 follower's owner, `Replica`, decides whom it follows, and makes a new follower for each leader epoch.
 
-The follower truncates only at the beginning of a session. It discards committed records only if the epoch is recorded
-as an unclean election, or in a *full resync*, which the leader allows once this replica cannot be elected. Without an
-unclean election, it first sets aside the committed records that the leader lacks.
+The follower truncates only at the beginning of a session. Committed records before the beginning of the leader's log
+may go then. It discards other committed records only if the epoch is recorded as an unclean election, or in a *full
+resync*, which the leader allows once this replica cannot be elected. Without an unclean election, it first sets aside
+the committed records that the leader lacks.
 
 Damage is repaired by such a resync: the log is cut before the damage, and copied again. The leader may turn out to be
-damaged too, so what is cut off is first saved as a *kept tail*. If a session then delivers no batch, which is a
-*stall*, the follower continues from its kept tail, or skips the offsets that are damaged at the leader.
+damaged too, so what is cut off is first saved as a *kept tail*, except in the metadata log. If a session then delivers
+no batch, which is a *stall*, the follower continues from its kept tail, or skips the offsets that are damaged at the
+leader.
 
 The state `truncating` stands for any work of the log for which a probe waits (`Work`).
 

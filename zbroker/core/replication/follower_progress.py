@@ -91,7 +91,7 @@ class FollowerProgress(msgspec.Struct):
             only once the follower cannot be elected.
         checked_offset: where it last reported damage. The leader reads its own log there once, to find out whether
             copying would help.
-        damaged: the ranges of offsets that it reports as damaged. While it streams, they are damaged at the leader too.
+        damaged: the ranges of offsets that it reports as damaged. It accepts a probe only if the leader shares them.
         needs_snapshot: only for the metadata log: the leader's log cannot bring the follower up to date, so it needs a
             snapshot of the metadata.
         caught_up_at: the last time as of which it was caught up; see the module.

@@ -7,12 +7,12 @@ Unlike in Kafka, followers do not fetch. The leader sends *appends*: new batches
 from its log for a follower that is behind. Messages may be lost or late, so they belong to a *session*, which is named
 by the leader epoch, both nodes' incarnations and a number. A session begins with a *probe*, an append without batches
 that asks whether the logs agree below an offset. No batch is sent until the follower's log ends at an offset up to
-which they agree. A problem ends the session, and the next one probes where the follower had got to. Acknowledgements of
-earlier sessions are ignored.
+which they agree. A problem ends the session, and the next one begins with a new probe. Acknowledgements of earlier
+sessions do not count.
 
-The table shows one follower's states. The words in the column `on` are its answers (`AppendEntriesReply`). In a
-*resync*, a follower discards committed records and copies them again. An *observer* follows the metadata log without
-being a voter.
+The table shows one follower's states. The quoted words that begin the column `on` are its answers
+(`AppendEntriesReply`). In a *resync*, a follower discards committed records and copies them again. An *observer*
+follows the metadata log without being a voter.
 
 ========== =============================== ========== =================================================================
 state      on                              next       effect

@@ -8,7 +8,8 @@ and has the markers sent again. This class never waits, and sends nothing: it ch
 to append.
 
 An *instance* is one run of a producer with the id, known by its producer id and epoch. A higher epoch fences the
-earlier instances, and also the late requests of a transaction that has ended.
+earlier instances. The end of a transaction raises the epoch too, which fences its late requests, unless the client asks
+to keep its epoch.
 
 After a crash of all nodes, or a start from disk images, an open transaction may have lost some of its targets or
 batches (`may_be_partial`). Its commit is then refused, unless the producer checks the transaction itself, or could not

@@ -216,8 +216,8 @@ class Compaction:
     def _write_marker(self, writer: _SegmentWriter, batch: Buffer, header: BatchHeader) -> None:
         """Copies a marker, unless its grace is over.
 
-        A producer's last marker always stays: it fences the producer's older epochs, and tells late copies of the
-        marker from new markers.
+        The last marker of a producer stays until the producer is forgotten: it fences the producer's older epochs, and
+        tells late copies of the marker from new markers.
         """
         is_due = header.base_offset < self.plan.tombstones_removable_below
         if is_due and header.base_offset not in self._producer_batches:

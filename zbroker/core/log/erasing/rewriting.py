@@ -1,4 +1,9 @@
-"""The file work of an erasure: searches one sealed segment, and writes it again without its erased records.
+"""Does the file work of an erasure: searches one sealed segment, and writes it again without its erased records.
+
+Reads already leave out erased records, but their bytes have to leave the disk too. The segment is not edited in place,
+since a crash could damage its other records. `Rewrite` writes a temporary file, in slices, in which all other records
+keep their offsets. `SwapRewritten` later renames it over the old file. A segment that has no erased record, or has
+damage, stays as it is. `Rules` are the erasures as they apply to this partition. `eraser` decides when each step runs.
 
 The new file has the form of the old one, so a packed segment never takes the room of its plain form. Only the packs
 with an erased record are made again. Transactions stay as they are, also open ones.
@@ -31,7 +36,7 @@ SLICE_BYTES = 256 << 10
 """The plain bytes that one request works through. A truncation waits for the request."""
 WRITE_BYTES = 1 << 20
 SPARE_BYTES = 32 << 20
-"""A new file leaves as much room as it takes, up to this."""
+"""A rewrite begins only if the disk has room for its file, and for as much again, up to this many bytes."""
 
 
 class Rewritten(NamedTuple):

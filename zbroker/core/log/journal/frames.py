@@ -2,7 +2,7 @@
 
 The journal lets one flush cover small writes of many logs. An *entry* is a copy of one such write, and a *frame* has
 the entries that are flushed together. An entry is *live*, and would be replayed into its segment after a crash, until
-that segment is flushed and a later frame *retires* the entry.
+that segment is flushed and the entry is *retired*, by a later frame or by the file's removal.
 
 The file has a fixed size, and is filled with blank sectors in advance, so that a flush need not change its size. It is
 a *ring*: frames follow each other, and begin again at the file's start when the next does not fit. Each pass through

@@ -62,7 +62,8 @@ than a write does: while a thread flushes, the reactor writes nothing."""
 FRAME_WRITES_MAX = 256
 """The most writes in a frame. They are all completed in one turn of the reactor."""
 RETRY_MS = 1000
-"""The pause after a limit, such as a full disk, has refused a flush of segments or the file's removal."""
+"""The pause after a limit, such as a full disk, has refused a flush of segments or the file's removal. After a `drain`,
+the file is not created again for so long either."""
 CREATE_RETRY_MS = 60_000
 """The pause before the next creation of the file, after a limit has refused the creation or a frame."""
 _CHANGING_LANES = ("write", "flush")

@@ -3,7 +3,8 @@
 An *entry* is the journal's copy of a write whose segment may not have been flushed, so it may be the only copy of
 acknowledged batches. A *run* here is entries that continue each other in one segment, joined into one. A replay can be
 interrupted and repeated. It creates no segment, and overwrites no other intact batch: runs that do not fit their
-segment are set aside for an operator, and so is a damaged journal.
+segment are set aside for an operator, unless their log was deleted or a packed segment has their batches. A damaged
+journal is set aside too.
 
 The journal is removed once every log is replayed and flushed. If a log cannot be replayed, for example on a full disk,
 the journal stays. The other logs open nevertheless, and may change, so their entries must not be replayed again. Each

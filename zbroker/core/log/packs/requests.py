@@ -1,4 +1,11 @@
-"""The storage requests that pack a segment. `packer` decides on their order."""
+"""Defines the storage requests that pack a segment, so that its small batches take less disk.
+
+Packing a whole segment takes long, and may have to be given up for a truncation or a deletion. So it is done in steps,
+and the log's own files change only in the last one. `EncodeSlice` encodes the next *slice*, about a megabyte of the
+segment, from a `Border`, which is the place where the slice before it ended. `WritePacked` adds slices to a temporary
+file. `ExchangePacked` puts the finished file in the place of the plain one, or `DiscardPacked` removes it. `packer`
+decides on their order.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,9 @@
-"""Files in which a packed segment, `N.pack`, looks like the file `N.log` that it was made from.
+"""Lets a packed segment, `N.pack`, look like the file `N.log` that it was made from.
 
-It has the same name, size and bytes, except for the flush marks, so positions, indexes and checkpoints stay valid. If
-both files exist, the plain file counts. The view never unpacks: whoever changes a segment calls `forms.unpack` first.
+The *view* here is a wrapper around `Files`, which rebuilds the original batches for each read. Without it, all code
+that reads segments would have to know both forms. The segment has the same name, size and bytes, except for the flush
+marks, so positions, indexes and checkpoints stay valid. If both files exist, the plain file counts. The view never
+unpacks: whoever changes a segment calls `forms.unpack` first.
 
 Each storage request gets a new view, so threads share nothing, and no read error is remembered. Another thread may
 exchange the two files at any moment. One of them always exists, so each call tries the plain file, the packed file,
