@@ -1,7 +1,9 @@
 """Keeps a source's messages from the start of a bridge until a node has described the topic.
 
 After a power cut, a bridge may start before its cluster. A publisher keeps nothing for a subscriber that is not
-listening, so the bridge listens at once, and holds these *early* messages in memory with their times of arrival.
+listening, so the bridge listens while it waits for a node, and holds these *early* messages in memory with their times
+of arrival. `EarlyBuffer` does that for an MQTT source. A `sub:` source has its own queue, and shares only the functions
+here.
 """
 
 from __future__ import annotations

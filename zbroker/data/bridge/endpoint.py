@@ -360,7 +360,10 @@ class CopySink(Sink):
         """Takes note that it has got all tombstones that a partition had when a compaction was requested."""
 
     def copy_id(self, topic: str) -> str:  # noqa: ARG002
-        """Returns an id that changes when the sink is replaced. The erasures are then applied again."""
+        """Returns an id that changes when the sink is replaced. The erasures are then applied again.
+
+        It is empty for a table, which stores its applied erasures itself.
+        """
         return ""
 
     def proof(self, tp: TopicPartition) -> str | None:  # noqa: ARG002

@@ -1,7 +1,7 @@
 """Builds the `Reason` with which a bridge tells its node why it is waiting. Pure.
 
-A reason has a kind, such as `no_answer`, and a place, such as `db:5432`. It goes into findings, which every user may
-read. So the place never has a password or a path.
+A reason has a kind, such as `no_answer`, and a place, such as `db:5432`. It goes into findings, which people see who
+may not know the bridge's settings, also in notifications. So the place never has a password or a path.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 If one bridge copies A to B and another copies B to A, each record would go round for ever. A copy's headers have a
 *label* for each topic that it has come through: the topic's id, and the partition and offset there. `CircleGuard`
-leaves out a record with a label of the sink. `check_name_circle` finds the circles that create a new topic in each
-round.
+leaves out a record with a label of the sink, unless the sink has lost that record. `check_name_circle` finds the
+circles that create a new topic in each round.
 """
 
 from __future__ import annotations

@@ -6,8 +6,9 @@ reads the labels, and commits an erasure that is limited to the offsets of the e
 
 Records that have expired in the mirror, or were purged, have no label left to read, but the mirror's archives, tables
 and views may still have them. An erasure reaches these records if the `OwnPrefix` shows that all of them were copies of
-records from before the erasure. Otherwise it reaches none of them, and `cluster status` reports it as not followed. The
-user ends that finding by making an erasure in the mirror, under the name `expired-…` that the finding gives.
+records from before the erasure. Otherwise it reaches none of them. If erased copies may be among them, `cluster status`
+reports the erasure as not followed. The user ends that finding by making an erasure in the mirror, under the name
+`expired-…` that the finding gives.
 """
 
 from __future__ import annotations

@@ -7,8 +7,9 @@ be another writer's. So the bridge works that out while the records exist, and i
 `proof`.
 
 The prefix grows by the offsets that the bridge's writes get, and by reading the labels of records that the bridge has
-not seen arrive, as after a kill. It never grows past another writer's record, or past a record that was removed before
-its label was read. `0 <= end <= checked_end` always holds.
+not seen arrive, as after a kill. It ends at another writer's record, unless that is a tombstone in a compacted mirror.
+It also ends at a record that retention, compaction or a purge has removed before its label was read. `0 <= end <=
+checked_end` always holds.
 
 For example, offsets 0 to 99 of the mirror M are copies of offsets 500 to 599 of the source S, and offset 100 is another
 site's. Then `end` stays at 100, and the proof is "M/100 S/599", with the topics' ids for M and S.

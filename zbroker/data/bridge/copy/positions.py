@@ -4,6 +4,7 @@ The group's offset is not enough: it trails the writes after a kill, and is ahea
 each copied record has a *label*, a header that names its original. So the sink is read backwards, and the newest copy
 says where to go on. If it is the copy of offset 41, and the source still has that same record, the bridge goes on at
 42. The group's offset counts where the copies cannot tell: the sink has none, or its newest ones may have been erased.
+A sink that has never had a record gets the records from `--from` on.
 """
 
 from __future__ import annotations

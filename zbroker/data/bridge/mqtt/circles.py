@@ -1,8 +1,9 @@
 """Recognises records that an MQTT sink has published, and that sources have brought back to the sink's topic.
 
 If one bridge publishes a topic to a broker, and another stores the same messages in that topic, each message would go
-round for ever. So a sink gives each message a random *mark* of its own, after the marks that the record has, and does
-not publish a record that has its mark already. A mark is a user property of a message, and a header of a record.
+round for ever. So a sink chooses a random *mark* for each source topic when it starts. It adds that mark to each
+message, after the marks that the record has, and does not publish a record that has this mark already. A mark is a user
+property of a message, and a header of a record.
 """
 
 from __future__ import annotations

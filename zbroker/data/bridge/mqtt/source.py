@@ -1,7 +1,8 @@
 """Implements the source `mqtt://`, which stores the messages of another MQTT broker in a topic.
 
-The bridge has a lasting session at the broker, which keeps messages of QoS 1 while the bridge is away. A message is
-acknowledged only once its record is stored or set aside, so a crash may repeat messages, but loses none of these.
+The bridge has a lasting session at the broker, which keeps messages of QoS 1 while the bridge is away. The bridge
+acknowledges a message of the session only once it is stored, set aside, or counted as dropped. So after a crash, the
+broker sends the others again, and some may be stored twice.
 
 The session's name comes from the cluster's id, so a bridge that starts before the cluster cannot use its session yet.
 Until a node answers, a `StandIn` connection without a session listens instead, since the broker keeps no messages of

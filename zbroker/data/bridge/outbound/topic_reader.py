@@ -12,7 +12,7 @@ after an erasure, or whenever the source or the sink may have lost records. Unti
 These always hold:
 
 - The sink's `in_flight` records are the first of the backlog.
-- A committed offset is never beyond a record that waits in the backlog or in the `Replay`.
+- The bridge never commits an offset beyond a record that waits in the backlog or in the `Replay`.
 - An unplaced partition is paused, and its position is not committed. Only a closing bridge commits its earlier offset
   again, to tell the group why an erasure was not followed.
 """

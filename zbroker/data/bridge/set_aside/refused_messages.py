@@ -1,8 +1,9 @@
 """Stores the messages that a bridge's sink topic refuses, because they are too large or do not fit its schema.
 
 They go to the topic of `--errors-to`. If there is none, or if it fails, they go to the sink's *refused topic*, which is
-created at the first such message. `zbroker bridge --retry` can deliver them later. A message is dropped only if neither
-topic can take it, since one bad message must not stop the source.
+created at the first such message. `zbroker bridge --retry` can deliver them later. One bad message must not stop the
+source, so a message is dropped if neither topic can take it. A `sub:` source also drops refused messages while too many
+of them wait. A bridge from topic to topic with `--errors-to` stops instead of dropping a record.
 
 Each message is in `_unsent` or in `_sent` until it is stored or dropped, and `_bytes` is the size of all these.
 """

@@ -5,7 +5,8 @@ An erasure selects records by key and time, below an offset. The rows are found 
 the erasure. So a database that is restored from a backup gets the erasure again.
 
 Only rows that the bridge can show it has written from the topic are deleted. If a matching row may be another topic's
-or the owner's, or if a column's type has changed the keys or times, the bridge stops and says what to do.
+or the owner's, or if a column's type has changed the keys or times, the bridge stops and says what to do. It need not
+stop if the erasure's tombstones will delete those rows, as with `--upsert` and a compacted topic.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """Keeps track of the rows of a view that an SQL table lacks because they do not fit, and tries them again.
 
-A view's compacted topic keeps the newest version of each row, so such a row needs no topic for errors. The bridge
-writes a *withdrawal* in its place: a record that only deletes the row's outdated version from the table. The list of
-`removals`, a table in the same database, keeps the row's offset until its next version comes. The bridge reads the row
-from that offset again from time to time, until it fits, as it may after the owner has changed a column's type.
-Meanwhile a finding names the missing rows.
+A view's compacted topic keeps the newest version of each row, so such a row needs no topic for errors, and goes to one
+only if `--errors-to` is given or the row cannot be tracked here. Otherwise the bridge writes a *withdrawal* in its
+place: a record that only deletes the row's outdated version from the table. The list of `removals`, a table in the same
+database, keeps the row's offset until its next version comes. The bridge reads the row from that offset again from time
+to time, until it fits, as it may after the owner has changed a column's type. Meanwhile a finding names the missing
+rows.
 """
 
 from __future__ import annotations

@@ -3,8 +3,8 @@
 A device that sends ever new field names would use up the columns. Records without a key have no limit, since they may
 come from any number of devices.
 
-A key may add half of the most columns that a table can have, and three quarters of those that others have left free.
-With a limit of 1,600 and 1,200 columns from others, its share is 300.
+A key's share is the smaller of two numbers: half of the most columns that a table can have, and three quarters of the
+columns that others have left free. With a limit of 1,600 and 1,200 columns from others, its share is 300.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ There are four ways:
 - With `--upsert`, a row updates the stored row with the same values in the named fields.
 - Otherwise, the rows of views and apps have ids, by which a correction replaces its earlier version. If the table has a
   column for the ids, that column finds the earlier version.
-- If it has none, the table's primary key finds the earlier version, or else its *place*: the partition and offset of
-  its record, which `Removals` remembers for each id.
+- If it has none, the table's primary key finds the earlier version. Without a suitable key, a row of a view or of
+  `.to_table()` finds it by its *place*: the partition and offset of its record, which `Removals` remembers for each id.
 - All other rows are inserted.
 """
 

@@ -2,8 +2,9 @@
 
 A replay of stored records must lose nothing. So it waits for its slowest subscriber, and while it has none. A *live*
 bridge sends records as they arrive, and one slow subscriber must not delay the others. So it skips a subscriber whose
-queue stays full for longer than `Patience` allows. A *recorder* is a bridge with a `sub:` source. It identifies itself
-by a special subscription, its *mark*, so that it does not get the records of its own topic back.
+queue stays full for longer than `Patience` allows. A bridge with `--group`, `--speed` or an end always waits as a
+replay does. Any other becomes live once it has sent the stored records. A *recorder* is a bridge with a `sub:` source.
+It identifies itself by a special subscription, its *mark*, so that it does not get the records of its own topic back.
 
 The queue is short, because ZeroMQ counts messages of any size. It cannot follow the messages' size: a connection
 stops for good if its high-water mark is lowered while it is open.
