@@ -1,4 +1,10 @@
-"""Puts a bridge together from its settings, checks what can be checked before its first message, and runs it."""
+"""Puts a bridge together from its settings, checks what can be checked before its first message, and runs it.
+
+A bridge into a topic lets its `Source` listen until a node has answered, and then has it pass messages to a
+`TopicWriter`. A bridge out of topics opens its `Sink`, and runs a `TopicReader`. An archive is the exception:
+`ParquetSink` reads the topics itself. A bridge from topic to topic counts as a bridge out of topics. Meanwhile, threads
+tell the nodes what was dropped or set aside, so that it shows in the cluster's findings.
+"""
 
 from __future__ import annotations
 

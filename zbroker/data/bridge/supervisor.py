@@ -1,4 +1,13 @@
-"""Runs the bridges of one process, each in a thread, and keeps one bridge's failure from the others."""
+"""Runs the bridges of one process, each in a thread, and keeps one bridge's failure from the others.
+
+A file may define many bridges. If one fails, for example because its topic is missing, the others go on, and the failed
+one is started again after a growing pause. Once no bridge is running, the process ends with the errors. So a single
+bridge is never started again here.
+
+There are two exceptions. A *one-off* bridge has an end, or replays a period. The one-offs of a file make one result
+together, so if one fails, all of them stop for good. And a replay that has already sent messages is not started again,
+since it would repeat them.
+"""
 
 from __future__ import annotations
 

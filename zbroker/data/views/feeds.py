@@ -44,7 +44,11 @@ CHECKPOINT_S = 60.0
 LOADING_CHECKPOINT_S = 5.0
 """While a backlog is copied, new rows would otherwise fill the memory."""
 DAMAGES_MAX = 10
-"""So often in a row a query is run again because a file of the cache has failed. Then the disk is to blame."""
+"""How often in a row a query is run again because it has met a damaged or rewritten file.
+
+A damaged file of converted records is built again from the topic, and an archive's file that has changed is listed
+again. So one more run usually succeeds. Beyond this limit the disk is probably failing, and the error is reported.
+"""
 
 
 class Feeds:
@@ -98,7 +102,13 @@ class Feeds:
                 self._read_at.pop(feed, None)
 
     def read(self, feed: Feed) -> None:
-        """Reads a feed if it is due, and watches for its next record."""
+        """Finds out where a feed's log starts and ends now, if the feed is due. It copies no records; `fill` does that.
+
+        The attempt is repeated while the node that describes the topic lacks an erasure that a leader already has.
+        After the process's first read, and after each new erasure, the deleted records are also removed from the files
+        in the state folder. Finally, a fetch waits at the end of each partition, and makes the feed due at the next
+        record.
+        """
         if time.monotonic() < self.due_at([feed]):
             return
         erasure = feed.erasure
@@ -111,6 +121,10 @@ class Feeds:
             self._watch(feed)
 
     def _read(self, feed: Feed) -> None:
+        """Makes one attempt of `read`. It first looks the topic up again if its description is `LOOK_S` old.
+
+        After an error, the feed is due at once, and the next attempt looks the topic up again.
+        """
         now = time.monotonic()
         try:
             if now >= self._described_at.get(feed, -math.inf) + LOOK_S:
@@ -119,7 +133,9 @@ class Feeds:
             starts = feed.starts
             self._read_at[feed] = now  # first, so that news during the read is not lost
             feed.read()
-            if feed.starts != starts:  # whether rows may follow depends on the settings that deleted the records
+            # Old records have gone. Whether a view's rows may change with them depends on the settings that deleted
+            # them, and these may be newer than the description.
+            if feed.starts != starts:
                 feed.topic = msgspec.structs.replace(feed.topic, settings=self._describe(feed.topic.name).settings)
         except BaseException:
             self._read_at.pop(feed, None)
@@ -135,7 +151,10 @@ class Feeds:
             raise
 
     def is_damage(self, error: BaseException) -> bool:
-        """Returns whether work has met a damaged or rewritten file, and will succeed after the next reads."""
+        """Returns whether a query has met a damaged or rewritten file, and is worth another run after the next `read`.
+
+        After any error of an archive, it also has the feeds list their archives' files again.
+        """
         if isinstance(error, ArchiveError):
             for feed in self._feeds.values():
                 feed.doubt_archive()

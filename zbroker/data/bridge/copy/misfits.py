@@ -1,4 +1,11 @@
-"""Sets aside the records that do not fit the schema of a copy's sink, before any later record is copied."""
+"""Sets aside the records that do not fit the schema of a copy's sink, before any later record is copied.
+
+Here a *copy* is a bridge from topic to topic, and a *misfit* is a record that the sink's schema refuses. After a
+restart, such a bridge goes on behind the last record that it finds in the sink. If a later record got there before the
+misfit was stored in the topic for errors, a kill would lose the misfit. So the bridge checks the records against the
+schema itself, and waits until the misfits are stored. A record that the leader refuses all the same is remembered, and
+set aside when the bridge reads it again.
+"""
 
 from __future__ import annotations
 

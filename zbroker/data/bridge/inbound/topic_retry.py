@@ -1,7 +1,9 @@
-"""`zbroker bridge --retry` for a topic: delivers the records that the bridge has set aside, once each.
+"""Implements `zbroker bridge --retry` for a sink topic: delivers the records that were set aside, once each.
 
 How far it has got is in a record of the topic for errors, which is written in one transaction with the delivered
 records. A group's offset would not do: it may expire before the records do, and its lag would raise alerts.
+
+A record that still does not fit is written to the topic for errors again, in the same transaction, for a later retry.
 """
 
 from __future__ import annotations

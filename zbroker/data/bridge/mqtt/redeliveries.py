@@ -1,4 +1,10 @@
-"""Recognises the messages that a broker sends again after a lost connection, and that the producer has already."""
+"""Recognises the messages that a broker sends again after a lost connection, and that the producer has already.
+
+A bridge acknowledges a message only once its record is stored. If the connection to the MQTT broker ends before that,
+the producer still has the record and will store it, while the broker sends the message again. Without this check, it
+would be stored twice. Instead, the repeated message gets the *outcome* of the first: the producer's delivery, or the
+topic's refusal. This is kept only in memory, so it does not help after the bridge has been restarted.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The sink `mqtt://`, which publishes with QoS 1."""
+"""Implements the sink `mqtt://`, which publishes each record's value to an MQTT broker with QoS 1.
+
+The MQTT topic comes from the URL, in which `{topic}` and `{key}` stand for the record's topic and key. After a lost
+connection, all unacknowledged records are published again, so a message may arrive twice. A record that makes no valid
+MQTT topic, or is larger than the broker's limit, is dropped with a warning, since it would fail at every attempt. If
+the broker answers a message with a refusal, the bridge ends. A record that this sink has published before, and that has
+come back into its topic, is left out; see `circles`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Explains a replay that has found no record in its period."""
+"""Explains a replay that has found no record in its period.
+
+A bridge with `--from` or `--until` that ends with 0 messages looks like a success, although the cause is usually a
+wrong date or a missing option. So a warning names the likely mistake, and the times of the topic's first and last
+records.
+"""
 
 from __future__ import annotations
 

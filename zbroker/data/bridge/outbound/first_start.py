@@ -1,4 +1,9 @@
-"""Where a bridge begins in a partition for which neither its sink nor its group has a position."""
+"""Decides where a bridge begins in a partition for which neither its sink nor its group has a position.
+
+`--from` decides if it is given. Otherwise a bridge without a group begins at the end, and one with a group at the
+start. There is one exception: an MQTT or ZeroMQ sink may pass on commands to a machine. If its group is new to a topic
+that has records, neither sending nor skipping them is safe, so the user has to choose.
+"""
 
 from __future__ import annotations
 

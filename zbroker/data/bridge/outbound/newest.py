@@ -1,8 +1,20 @@
 """Decides which record of a key is the newest, for sinks that keep one value for each key.
 
-Partitions are read in any order, and a key moves when partitions are added. Within a partition, the record that is read
-last is the newest. Between partitions, the timestamps decide if they are believable, which those of an unset clock
-are not. If they are equal or not believable, `newest_partition` decides.
+Such sinks are an SQL table with `--upsert`, and `--last-values`. A key moves to another partition when partitions are
+added, and a bridge reads partitions in any order. So the record that is read last may be an old one, which must not
+replace the key's newer value. `Ages.of` compares two records of a key by the first of these rules that applies:
+
+1. Within one partition, the record that is read last is the newer.
+2. If both timestamps are *believable* and differ, the later one is the newer. A timestamp is believable if it lies
+   between the year 2015 and a minute from now. A device whose clock is not set may send the year 1970.
+3. If the records are from different topics or have no key, or the topic cannot be looked up, the age is unknown. The
+   record then replaces the stored value, and the sink may warn.
+4. If the record is a version of an app's or a view's row, the stored value is the newer only if it is in the key's
+   present partition, which is the one that the key's hash chooses now.
+5. Otherwise `newest_partition` decides. If a timestamp is not believable, it prefers the key's present partition.
+
+For example, a key has moved from partition 0 to 3. The bridge reads its record of 10:05 in partition 3, and then that
+of 10:00 in partition 0. The stored value is `Age.NEWER`, and stays.
 """
 
 from __future__ import annotations
@@ -36,7 +48,10 @@ class Age(IntEnum):
 
 
 def older_and_newer_times(record: Record) -> tuple[range, range]:
-    """Returns the timestamps with which a record of another partition is older, and newer, than this record."""
+    """Returns the ranges of timestamps with which a record of another partition is older, and newer, than this record.
+
+    Both are empty if this record's own timestamp is not believable.
+    """
     believable = believable_times(now_ms())
     if record.timestamp not in believable:
         return range(0), range(0)

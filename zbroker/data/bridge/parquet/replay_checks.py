@@ -1,4 +1,10 @@
-"""Finds the ways in which a replay's result differs from the archived topic. It never stops a replay."""
+"""Finds the ways in which a replay's result differs from the archived topic. It never stops a replay.
+
+A *replay* here sends an archive's Parquet files to a topic again. Users expect to get the old topic back. But the
+target topic may replace timestamps or decode values differently, the archive may lack records of the period, and a
+key's values may arrive in another order. Each of these gets a warning. `find_erased` also tells the replay which rows
+to leave out, because the topic has erased them and the files still have them.
+"""
 
 from __future__ import annotations
 

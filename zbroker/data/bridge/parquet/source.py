@@ -1,4 +1,13 @@
-"""The source `parquet:`: replays the records of an archived topic, byte for byte."""
+"""Implements the source `parquet:`, which replays the records of an archived topic into a topic, byte for byte.
+
+The source is one topic's folder in an archive. All files of the chosen period are checked first, and are then sent day
+by day, with the records' own keys, headers and timestamps. Rows that the archived topic has erased are left out, if
+this cluster has that topic.
+
+The command can be repeated after a failure. It first reads which records of the period the sink has, and skips those. A
+compacted sink gets all records again, since skipping a key's newest value would let an older one win. A warning says
+where the result may differ from the archived topic, for example because the archive has gaps.
+"""
 
 from __future__ import annotations
 

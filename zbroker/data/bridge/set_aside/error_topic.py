@@ -1,4 +1,10 @@
-"""Writes and reads the records of a topic for errors, such as that of `--errors-to`, for all kinds of bridge."""
+"""Writes and reads the records of a topic for errors, such as that of `--errors-to`, for all kinds of bridge.
+
+When a sink refuses a record, the bridge stores it in that topic and goes on. The stored record keeps its key, value and
+headers. Behind these headers come `zbroker.timestamp`, the original's topic, partition and offset if it has any,
+`zbroker.error` and `zbroker.bridge`. From them, `zbroker bridge --retry` rebuilds the original, and recognises its own
+records in a topic that several bridges or stream apps share.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Finds the records that a bridge has set aside. `inbound.topic_retry` and `sql.retry` deliver them."""
+"""Finds the records that a bridge has set aside. `inbound.topic_retry` and `sql.retry` deliver them.
+
+`zbroker bridge --retry` reads the topic for errors up to its present end. Several bridges may share that topic, so each
+retry takes only the records whose header names its own bridge. Records of old versions lack that header, and are
+recognised by their source topic and by the wording of their error.
+"""
 
 from __future__ import annotations
 

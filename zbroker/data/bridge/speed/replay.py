@@ -1,4 +1,13 @@
-"""`--speed`: reads ahead in all partitions of a `TopicReader`, and hands their records over when they are due."""
+"""Hands a bridge's records to its sink at the pace of their timestamps, for `--speed`.
+
+A consumer returns each partition's records in bursts, so they have to be put in order first. `TimeMerge` holds what was
+read ahead, and gives the earliest record once every partition with unread records has supplied one. `Pace` is the clock
+that says when a timestamp is due. Several bridges may share it, and it starts once each has its first record or is
+known to have none. `Replay` joins the two with the consumer, and says how long the next poll may wait.
+
+A *reader* here is the program that takes the sink's messages. The clock does not run while a reader is missing, or that
+program would get all overdue records at once when it connects.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""The connection of the sink `sql:`: its transactions, their time limits, and whose fault an error is."""
+"""Connects the sink `sql:` to its database, runs transactions with time limits, and classifies their errors.
+
+What the bridge does next depends on the cause of an error, which is read from the codes of PostgreSQL and SQLite:
+
+- It may pass, like a lost connection, a lock or a full disk. That raises `Away`, and the bridge waits and tries again.
+- A record has caused it, for example by violating a constraint. That raises `Refused`, and the sink searches for that
+  record to set it aside.
+- The *setup* is wrong, as with a missing right or column. No record is to blame, and setting them aside would divert
+  the whole topic. After `SETUP_ATTEMPTS` such failures in a row, `BridgeError` ends the bridge. A refused login ends it
+  at once.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +35,7 @@ SETUP_ATTEMPTS = 3
 EXCLUSIVE_WAIT_S = 1.5
 """The longest wait for a lock behind which readers queue. PostgreSQL's autovacuum gives way after 1 s."""
 LARGE_VALUE = 4096
+"""A transaction with a value of more bytes than this uses no prepared statements; see `_choose_preparing`."""
 PREPARE_THRESHOLD = 5
 """psycopg's default: the number of runs after which it prepares a statement."""
 

@@ -1,4 +1,9 @@
-"""Keeps track of the records that make no row, on their way to `--errors-to`."""
+"""Sends the records that do not fit an SQL table to the bridge's topic for errors, and tracks their deliveries.
+
+The table's position may pass such a record only once it is stored in that topic, or a crash would lose it. So the SQL
+transaction waits for the delivery, and is rolled back and repeated if that takes too long. This module remembers what
+was sent, so that the repeated transaction does not send the record a second time.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,20 @@
-"""Asks a database how a table treats the rows that the sink `sql:` writes."""
+"""Reads from a database's catalog how an existing table treats the rows that the sink `sql:` writes.
+
+Users may create the table themselves, with their own types, triggers and rights, and it may be an SQL view. A bridge
+that took it for a plain table could round values or skip rows without noticing. The result is a `Layout`, which has
+nothing to do with the layout of a topic or a view. These decisions depend on it:
+
+- The columns' types, digits and rights decide which values fit, and which get a warning about rounding.
+- If a record lacks a field, an update resets that column with the SQL in `defaults`. Unique and generated columns have
+  no entry there, and are never reset.
+- If there are triggers, rows are written in the order of their records, and are not regrouped to save statements.
+- Row-level security skips rows without an error. So with `has_policies`, the bridge checks that each update and
+  deletion has taken effect.
+- Without the right to update, the bridge does not replace a row's earlier version through the primary key.
+- PostgreSQL's COPY is faster than INSERT, but is used only where it has the same result; see `may_copy`.
+
+PostgreSQL is asked with the queries below. For other databases, SQLAlchemy's inspector describes the columns.
+"""
 
 from __future__ import annotations
 
@@ -141,7 +157,7 @@ class Layout:
 
 
 def rules_of(dialect: sa.Dialect) -> Rules:
-    """Returns how a database treats columns."""
+    """Returns how a database treats columns. A table has at most 1,600 in PostgreSQL, and 2,000 in SQLite."""
     name_max = dialect.max_identifier_length
     if dialect.name == "postgresql":
         return Rules(

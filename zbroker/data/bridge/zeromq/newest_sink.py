@@ -1,7 +1,10 @@
-"""The sink `pub:` with `--newest`.
+"""Implements the sink `pub:` with `--newest`, which sends a slow subscriber only the newest message.
 
 A PUB socket drops the new messages of a slow subscriber and keeps the old ones, and `ZMQ_CONFLATE` cannot keep a
 message of several frames. So this sink has a STREAM socket, which addresses each connection, and a `Viewer` for each.
+
+A STREAM socket passes raw bytes. Each `Viewer` therefore speaks ZeroMQ's protocol with one subscriber, such as a
+display of camera frames, and decides what that subscriber gets next. This module moves the bytes between the two.
 """
 
 from __future__ import annotations

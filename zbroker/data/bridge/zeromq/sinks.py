@@ -1,4 +1,11 @@
-"""The sinks `push:` and `req:`."""
+"""Implements the sinks `push:` and `req:`, which send each record to a ZeroMQ program as one message.
+
+Both wait while the program is slow or absent. They differ in when a record counts as delivered, so that its offset may
+be committed. For `push:`, that is once it is in the socket's queue, so a killed bridge may lose the queued messages.
+`req:` sends one message at a time and waits for any answer. Without an answer it opens a new socket and sends the
+message again, so the program may get it twice. If the answer is the `ERROR` of another bridge's `rep:` source, the
+record counts as dropped.
+"""
 
 from __future__ import annotations
 

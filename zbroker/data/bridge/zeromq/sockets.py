@@ -1,4 +1,12 @@
-"""A bridge's own ZeroMQ socket, and how the frames of a message become a record and come back."""
+"""Opens and watches a bridge's own ZeroMQ socket, and converts between a message's frames and a record.
+
+A message with one frame is a value without a key. Otherwise the first frame is the key, the second is the value, and
+further frames become headers.
+
+ZeroMQ reports no error if nobody listens at an address, or if the peer has the wrong socket type. A mistyped bridge
+would just stay silent. So `BridgeSocket` reads the socket's monitor events, and warns of both. The events also name the
+open connections, which shows whether a large message is still moving over a slow link.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,29 @@
-"""The sources `sub:`, `pull:` and `rep:`."""
+"""Implements the sources `pull:`, `sub:` and `rep:`, which store the messages of ZeroMQ programs in a topic.
+
+They differ in what a sender can rely on:
+
+- `pull:` reads from PUSH sockets, which get no answer. While the bridge is away or has no room, a sender queues its
+  messages, and then blocks. The messages that are on their way are lost if the bridge is killed.
+- `sub:` reads from a PUB socket, which never waits. The publisher drops messages while the bridge is away, or while
+  ZeroMQ's queues are full. The bridge cannot count those, and only warns that it may be happening.
+- `rep:` answers each message of a REQ or DEALER socket: with `OK` once the record is stored, or else with `ERROR` and a
+  code. A sender that gets no answer has to send again, which may store the message twice.
+
+The bridge first calls `listen` again and again until a node has answered, and `ask_cluster` in another thread. It then
+calls `open` with the writer for the topic, `step` until it is stopped, `finish`, and `close`. Only `sub:` has its
+socket before `open`, since the other senders keep their messages meanwhile.
+
+A message goes straight from the socket to the writer. If there is no writer yet, or it has no room, the message waits
+in `Arrivals` with its time of arrival, which becomes its timestamp. Later messages wait behind it, so the order is
+kept. Once `Arrivals` is full too, messages stay in ZeroMQ's queue, and get late timestamps.
+
+A bridge with `sub:` is called a recorder. If another bridge replays the recorded topic on the publisher's address, the
+recorder would store the old messages again. A SUB socket can tell its peer nothing but subscriptions. So the recorder
+subscribes to *marks*: prefixes that are not meant to match messages, and by which a replaying bridge knows whom to
+leave out. The first mark names the topic. A second adds the cluster's id once that is known. `DEVICE_MARK` says that
+messages have come from a real PUB socket, so that the old records of other topics are not mixed into that recording
+either.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +54,7 @@ from zbroker.errors import ZBrokerError
 
 TICK_MS = int(TICK_S * 1000)
 STEP_MESSAGES = 1000
+"""The most messages that are taken from the socket in one go, so that the bridge notices a stop in between."""
 GATHER_S = 0.001
 """The pause after a step that found ZeroMQ's queue far from full. To wake for a message costs more than to store it."""
 LATE_S = 1.0
@@ -38,7 +64,7 @@ ANSWERS_MAX = 100_000
 
 
 class PullSource(Source):
-    """`pull:`, whose senders get no answer. They keep their messages until the socket is opened."""
+    """The source `pull:`, and the base class of the other two. It opens its socket only once there is a writer."""
 
     _writer: TopicWriter
 
@@ -68,7 +94,7 @@ class PullSource(Source):
 
     def step(self) -> None:
         self._watch()
-        is_storing = self._is_open and self._arrivals  # then `_store` does the waiting
+        is_storing = self._is_open and self._arrivals  # then `_store` waits for the writer, in place of the poll
         if not is_storing and not poll([(self._socket, POLLIN)], TICK_MS):
             self._behind_since = None
         elif self._pass_on() < self._few and not is_storing:
@@ -111,7 +137,7 @@ class PullSource(Source):
                 frame = recv(NOBLOCK, copy=False)
             except zmq.Again:
                 return count
-            if not count:  # once a step costs nothing
+            if not count:  # doing this only for the first message costs next to nothing
                 self._note_sender(frame)
             frames = [frame.bytes]
             while frame.more:
@@ -124,7 +150,7 @@ class PullSource(Source):
         return STEP_MESSAGES
 
     def _note_sender(self, frame: zmq.Frame) -> None:
-        """Is called with the first frame of each step."""
+        """Lets a subclass see who is sending. It gets the first frame that each call of `_receive` takes."""
 
     def _store(self, frames: list[bytes], timestamp: int | None) -> bool:
         """Gives a message to the writer. Returns False if the writer has no room."""
@@ -276,7 +302,7 @@ class RepSource(PullSource):
                 del self._waiting[sender]
 
     def finish(self) -> None:
-        """What arrives from now on gets no answer, so its sender knows."""
+        """Stores and answers the messages that have arrived. Later ones get no answer, and have to be sent again."""
         try:
             self._receive_patiently()
             self._writer.flush()
