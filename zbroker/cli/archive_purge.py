@@ -1,4 +1,9 @@
-"""The work of `zbroker topic purge-deleted`. It needs pyarrow, so it is imported only when the command runs."""
+"""Implements `zbroker topic purge-deleted`, which removes the Parquet files of a deleted topic from an archive.
+
+If a topic is deleted and created again, its archive keeps the old records, and queries show them with the new ones. The
+command lists those files and asks. The answer may take any time, so it finds the files again before it removes them.
+This module needs pyarrow, so it is imported only when the command runs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""What `zbroker topic erase` says about the final rows of views, before it asks and afterwards."""
+"""Tells the user of `zbroker topic erase` what happens to the final rows of views, before the question and afterwards.
+
+A view's final row may be the only copy of records that have expired, and cannot be computed again. An erasure deletes
+the final rows that it *covers*: those that can have counted only erased records. That is a loss which the command line
+does not show, so the rows are counted, and a script has to agree with `--yes`. A final row that may count other records
+too stays, with the erased records in it, and the user gets advice on that.
+
+For an erasure of a period, views delete covered rows only if it has the flag `reopens`, which this module decides. It
+leaves the flag out if rows may go that cannot be counted, as in a mirror's views, and nobody can be asked or has given
+`--yes`. A repeated `--once` keeps the flag of its first run.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """Finds the topics and queues that still have the defaults of 0.25, under which records are lost.
 
 An upgrade changes no setting, since nothing tells whether a user chose a week, which may be a promise to delete.
+
+Those defaults deleted records after 7 days and dead jobs after 14, and a topic may have only one replica. So `zbroker
+cluster finish-upgrade` lists what is affected, with the commands that change it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the servers with logins share: `console`, `web` and `sql`."""
+"""Provides the options and checks that the servers with logins share: `zbroker console`, `web` and `sql`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from zbroker.base.units import parse_host
 from zbroker.cli.parsing import ParsedText
 
 WEB_PORT = 5580
-"""The default of `zbroker web`. The fourth node of `zbroker dev` has it too, and both defaults are released."""
+"""The default port of `zbroker web`.
+
+The fourth node of `zbroker dev` has the same port. Neither default can change, since released versions have both.
+"""
 FILE = click.Path(dir_okay=False)
 
 tls_key_option = click.option("--tls-key", type=FILE, help="The certificate's private key, if it is in another file.")

@@ -1,6 +1,9 @@
 """`zbroker mqtt forget`: asks the active MQTT server what it would delete, shows that, and has it deleted.
 
-Only the server changes its sessions. The command reaches it through a key in the table `_mqtt`.
+Only the server changes its sessions. The command reaches it through the table `_mqtt`: it writes its request under a
+random key, and waits until the server has added an answer to that value. The first request only asks for a preview. The
+second repeats it with that preview's server and time, and so confirms it. If another server has taken over in between,
+the user has to start again.
 """
 
 from __future__ import annotations

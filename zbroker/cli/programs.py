@@ -1,4 +1,8 @@
-"""Errors for a user's command that cannot start, under `zbroker work` and `zbroker table lock`."""
+"""Explains why a user's program cannot be started, for `zbroker work`, `zbroker table lock` and services.
+
+These run the program without a shell. The system's own error would say little, so the message names the likely mistake,
+such as a missing `./`, a script that is not executable, or a whole shell line in one word.
+"""
 
 from __future__ import annotations
 

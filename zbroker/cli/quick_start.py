@@ -1,4 +1,9 @@
-"""Keeps queries, views and bridges quick to start, and small. Only for a process that runs nothing else."""
+"""Prepares the process of `zbroker query`, `view` or `bridge`, so that it starts quickly and needs little memory.
+
+pyarrow and DuckDB import pandas and numpy if these are installed, which takes time and memory. To *hide* a package is
+to make its import fail. That affects the whole process, so only the console script calls this module, before anything
+else is imported.
+"""
 
 from __future__ import annotations
 

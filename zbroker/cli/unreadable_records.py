@@ -1,4 +1,8 @@
-"""What `zbroker consume` does at damaged or malformed records."""
+"""Decides what `zbroker consume` does at records that are damaged on disk or cannot be decoded.
+
+The output must never lack records without notice. By default, the command stops, and says how to get past them. With
+`--skip-unreadable`, it warns of each range of offsets and goes on, but its exit status is then 1.
+"""
 
 from __future__ import annotations
 

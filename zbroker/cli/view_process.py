@@ -1,6 +1,12 @@
-"""The threads of `zbroker view run`: the worker, its reports to the nodes, and the main thread that watches both.
+"""Runs the worker of `zbroker view run` in a thread, watches it, and stops it at a signal.
 
 The worker has a thread because DuckDB lets no signal through. The reports have another, because they wait in an outage.
+
+The main thread checks once a second whether the worker hangs. If a node runs the command as a service, the main thread
+writes a sign of life for that node, but only while the worker makes progress.
+
+The nodes raise a finding for a view whose worker is missing. So a worker that was stopped on purpose *retires*: it
+stores that the stop was wanted. It does not do so if it was stopped while it hung, or because its terminal was closed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,12 @@
-"""`zbroker app`: runs, shows, resets and deletes stream apps."""
+"""`zbroker app`: runs, shows, resets and deletes stream apps.
+
+`app run` imports the user's program. With one worker, it runs the app in this process. With more, this process only
+supervises: it starts the same command once for each worker, with the hidden option `--worker-number`. A child that is
+killed by a signal is started again, and one that exits with an error stops all. Each child stops when its standard
+input ends, so the children also end if the parent is killed.
+
+The other commands ask the cluster through `AppAdmin`, and do not need the program.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +70,7 @@ if TYPE_CHECKING:
     from zbroker.streams.admin import AppDescription, RetryResult
 
 STOP_TIMEOUT_S = 9.0
+"""How long a worker in a child process gets to stop in order, before it is ended by force."""
 POLL_S = 0.1
 RESTART_PAUSE_S = 1.0
 PARENT_WAIT_S = 3600.0

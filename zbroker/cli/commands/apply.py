@@ -1,4 +1,10 @@
-"""`zbroker apply`: makes a cluster's topics, queues and users match a file."""
+"""`zbroker apply`: makes a cluster's topics, queues and users match a file.
+
+The command compares the file with the cluster, shows the changes, and asks before those that lose records or users. The
+work is done by an `Application`, which here means one applying of a file. If the file is the `resources.yaml` of the
+folder from which this cluster was deployed, the command goes through that folder's `Provision`, as `zbroker cluster
+deploy` does. So both commands treat the users' key files alike.
+"""
 
 from __future__ import annotations
 

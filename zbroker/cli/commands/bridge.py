@@ -1,4 +1,9 @@
-"""`zbroker bridge`: reads the settings of one bridge or of a file of them, and runs each in a thread."""
+"""`zbroker bridge`: reads the settings of one bridge or of a file of them, and runs each in a thread.
+
+The main thread only waits for the bridges or for a signal. If a node runs this command as a service, the main thread
+also writes lines to standard output, which tell the node whether each bridge moves messages or is waiting. At the end
+it prints the totals. The exit status is 1 if a bridge has failed, dropped a message, or left work unfinished.
+"""
 
 from __future__ import annotations
 
@@ -89,7 +94,7 @@ def _with_plain_upsert(args: list[str]) -> list[str]:
 
 
 class _Command(SectionedCommand):
-    """A URL in the wrong place is quoted by errors that know nothing of passwords."""
+    """Hides passwords in usage errors. Click would quote a database URL that stands in the wrong place as it is."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:

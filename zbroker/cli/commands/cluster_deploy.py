@@ -1,4 +1,9 @@
-"""`zbroker cluster deploy`: its options, and its dialogue with the user."""
+"""Implements the options of `zbroker cluster deploy`, and its dialogue with the user.
+
+The work is done by `zbroker.operations.deploy`, which prints and asks only through a `DeployTerminal`. A deployment
+that fails may have changed some machines and not others. So every failure or interruption also prints its *aftermath*,
+which says how far it has got.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`zbroker cluster init`: the files for all machines of a new cluster."""
+"""Implements `zbroker cluster init`, which writes the files for all machines of a new cluster into one folder.
+
+It contacts no machine. `zbroker cluster deploy` installs the folder over ssh. For users without ssh or systemd, this
+module also writes `by-hand.txt`, with the shell commands that do the same.
+"""
 
 from __future__ import annotations
 

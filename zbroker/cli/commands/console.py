@@ -1,4 +1,9 @@
-"""`zbroker console`: serves live web pages of a cluster."""
+"""`zbroker console`: serves live web pages of a cluster.
+
+The console has two modes. A private console listens on loopback and acts with the user's own key, so only a browser
+with the printed one-time link may use it. A *shared* console is served over HTTPS, and its visitors sign in with their
+own key files.
+"""
 
 from __future__ import annotations
 

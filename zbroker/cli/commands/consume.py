@@ -3,6 +3,10 @@
 Records that arrive together are written with one call, and at once. A group's offsets are committed up to what was
 written: each poll tells the consumer that the records of the poll before are done. A CSV export with an end writes,
 and commits, only at that end.
+
+The output is a function from records to bytes, which the options wrap in further functions, for example to decode
+values or to warn once. `ConsumeLoop` polls and writes. A table has to know all its columns first. So a CSV *export*,
+which is `--csv` with an end and without `--field`, keeps its rows back until the end, as `--parquet` does.
 """
 
 from __future__ import annotations

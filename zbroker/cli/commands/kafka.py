@@ -1,4 +1,9 @@
-"""`zbroker kafka`: a gateway for Kafka's clients, by itself or as the child of a node."""
+"""Implements `zbroker kafka`, which runs the gateway for Kafka's clients.
+
+A user may run it alone, with its settings as options. A node whose file has `kafka:` starts it as a child process, with
+the hidden option `--for-node`. That option has the descriptor of a listening socket which the node has opened, and the
+gateway's settings as JSON. Such a child ends when its node is gone.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`zbroker key`: makes and rotates the cluster's key.
+"""Implements `zbroker key`, which creates the key pair that all nodes share, and replaces it without an outage.
 
 ============ ====================== ===================================================
 command      pairs in the file      nodes, after a rolling restart
@@ -8,6 +8,11 @@ command      pairs in the file      nodes, after a rolling restart
 `promote`    B, previous A          are B, and accept A
 `retire`     B                      are B
 ============ ====================== ===================================================
+
+Nodes are restarted one by one, so nodes with the old file and with the new file must accept each other. A rotation
+therefore has three steps, with a rolling restart after each. In the table, A is the old pair and B the new one: after
+`rotate`, the nodes still identify themselves with A, but accept B too. The commands only edit the file, whose content
+shows which step is next. `refresh` puts the announced public keys into users' key files.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""`zbroker log`: shows and verifies the segments in data folders, and compares the replicas of several nodes."""
+"""`zbroker log`: shows and verifies the segments in data folders, and compares the replicas of several nodes.
+
+These commands read the files directly, so they also work when no node starts. After a crash, a log's newest batches may
+be only in the node's journal. The commands show each log as that journal completes it.
+"""
 
 from __future__ import annotations
 

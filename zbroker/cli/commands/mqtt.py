@@ -1,4 +1,9 @@
-"""`zbroker mqtt`: creates the MQTT server's topics, shows its state, cleans up, and runs it for a node."""
+"""`zbroker mqtt`: creates the MQTT server's topics, shows its state, cleans up, and runs it for a node.
+
+`status` reads the table `_mqtt`, in which the active server saves its sessions, and the servers' group. `serve` is not
+for users: a node starts it as a child process. Its hidden options have the server's settings as JSON (`--for-node`),
+and the descriptors of the listening sockets that the node has opened.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""`zbroker notify`: tells people about findings, the rows of views, silent devices and alarm records."""
+"""`zbroker notify`: tells people about findings, the rows of views, silent devices and alarm records.
+
+This module reads and checks the options, and sends the message of `--test`. `zbroker.operations.notify` does the rest.
+The URLs of the recipients often contain passwords, so no error here may quote one. A URL has a *flaw* if it works only
+in part. That is an error in a test or a check of the configuration, but only a warning in a real run.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,16 @@
-"""`zbroker plain`: the plain port on a device, or as the child of a node."""
+"""Implements `zbroker plain`, which serves the plain port: text requests over ZeroMQ, for programs without the client.
+
+The command has two modes:
+
+- A user runs it on a device whose ZeroMQ library lacks CURVE encryption. Programs connect without a key, and all act as
+  the user of `--key`. So it listens only on a loopback address.
+- A node whose file has `plain:` starts it as a child process, with the hidden option `--for-node`. That port may face
+  the network. If the cluster has keys, it speaks CURVE, and each caller acts with its own rights. The process ends when
+  the node is gone.
+
+The value of `--for-node` is the descriptor of a listening socket that the node has opened and passed on. On a system
+that cannot pass sockets, it is `NO_SOCKET`, and the command binds `--listen` itself.
+"""
 
 from __future__ import annotations
 

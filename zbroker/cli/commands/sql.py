@@ -1,4 +1,9 @@
-"""`zbroker sql`: answers queries over PostgreSQL's protocol."""
+"""`zbroker sql`: answers queries over PostgreSQL's protocol.
+
+This module builds the server's settings, and refuses unsafe ones. If other machines can reach the port, it needs
+`--open` in a cluster without keys. In a cluster with keys it needs TLS, since clients send passwords. `zbroker config
+check` runs the same checks for a service, without serving anything.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""`zbroker table`: a compacted topic as keys with values."""
+"""Implements `zbroker table`, which reads and writes a compacted topic as keys with values.
+
+A key's *revision* is the offset of its newest record, and `--expected` makes a write conditional on it.
+
+`table lock` runs a command while it holds a lock that is stored under a key. The lock expires unless it is renewed, and
+another holder may then take it. So the command is killed when the lock is lost. The `Keeper` that starts the command is
+always told the remaining time, and kills the command even if this process has been suspended.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +35,10 @@ if TYPE_CHECKING:
 LOCK_STATUS = 75
 """`EX_TEMPFAIL` of sysexits.h: the lock is held by another, or was lost."""
 LOCK_CHECK_INTERVAL = 0.05
-"""Seconds between two looks at a command's lock: less than the part of the shortest ttl that a holder leaves spare."""
+"""Seconds between two checks that the lock is still held.
+
+A holder treats its lock as lost some time before the ttl ends. This interval is shorter than that margin.
+"""
 
 _key_argument = click.argument("name", metavar="KEY")
 _prefix_argument = click.argument("prefix", default="")

@@ -1,4 +1,10 @@
-"""`zbroker web`: serves topics and tables over HTTP."""
+"""`zbroker web`: serves topics and tables over HTTP.
+
+This module decides from the options who may do what, and refuses unsafe combinations. Without keys, a server that other
+machines can reach needs `--open`. With keys, requests carry passwords, which are accepted only on loopback or over
+HTTPS. `--anonymous` names the user for requests without a password. `zbroker config check` runs the same checks for a
+service, without serving anything.
+"""
 
 from __future__ import annotations
 

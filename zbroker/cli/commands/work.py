@@ -1,5 +1,10 @@
 """`zbroker work`: runs a command for each job of a queue.
 
+Each job has a thread, which starts the command with the job's value as its standard input, and waits for it. The exit
+status decides: 0 finishes the job, `REJECT_STATUS` makes it dead, and any other retries it. A job is *released*, which
+gives it back without blame, if the worker's own stop has ended its command. A `Keeper` starts the commands, and kills
+them if this process dies, so that no command goes on with a job that another worker gets.
+
 Signals never raise here, since that could leave a command running that nobody knows of. They stop the worker or kill
 the commands, and each job's thread then sees its command end.
 """

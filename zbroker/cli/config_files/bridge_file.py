@@ -1,4 +1,9 @@
-"""The file of `zbroker bridge --config`. Its keys are the command's options, and are read as those are."""
+"""Reads the YAML file of `zbroker bridge --config`, which defines several bridges by name.
+
+A bridge's keys are the command's options, such as `until_end` for `--until-end`. The command's own types convert them,
+so that both accept the same values. The `SHARED` options may also stand at the top of the file or on the command line,
+and the most specific value wins. An error names its line, and hides the passwords in URLs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The topics and queues of `zbroker dev`: those of the MQTT server, and the `resources.yaml` of --services."""
+"""Creates the topics and queues that `zbroker dev` needs for `--mqtt` and `--services`.
+
+These are the MQTT server's topics, and those of the `resources.yaml` that belongs to the services' file. They can only
+be created once the nodes run, and the command's main thread is busy with the nodes. So a thread waits for the cluster,
+and then does what `zbroker apply` would. It leaves out the users. If a change would lose something, it applies nothing
+and warns, since nobody can be asked.
+"""
 
 from __future__ import annotations
 

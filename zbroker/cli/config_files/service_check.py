@@ -1,4 +1,13 @@
-"""The part of `zbroker config check` that tries services: their commands' parsers, and the files that they need."""
+"""Checks a node's services for `zbroker config check`, without starting them.
+
+A mistake in a service's command would otherwise show only when the node runs it, which for a scheduled service may be
+days later. So a `zbroker` command is parsed by its real parser, in the service's folder and environment, and its
+settings are checked. Any other program has to exist. What is certain to fail raises `ConfigError` with the line of the
+node's file, and what will probably fail is a warning.
+
+A look at a network share that is down may hang. So all paths are probed first, and a service with a path that does not
+answer is skipped with a warning. Only `check_app_state` runs the user's code, and only for `--app`.
+"""
 
 from __future__ import annotations
 

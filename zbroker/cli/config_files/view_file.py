@@ -1,4 +1,8 @@
-"""The file of `zbroker view run --config`. Its keys are the command's options, and are read as those are."""
+"""Reads the YAML file of `zbroker view run --config`, which defines several views by their topics.
+
+A view's keys are the command's options, such as `time_zone` for `--time-zone`. The command's own types convert them, so
+that both accept the same values. One worker runs all views of the file, so its options stand only at the top.
+"""
 
 from __future__ import annotations
 

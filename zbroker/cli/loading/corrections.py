@@ -1,4 +1,11 @@
-"""Keeps the load of a correction within the erasure of the same name. A row outside it would be doubled. Pure."""
+"""Checks that each row of a correction lies within the keys and the period that were erased for it. Pure.
+
+To correct stored rows, a user runs `zbroker topic erase --once NAME`, and then loads the right rows with `zbroker
+produce --once NAME`. Such a load is a *correction*. If one of its rows lies outside the erasure, the wrong version of
+that row may still be in the topic, and both would count. So the load refuses that row.
+
+For example, the erasure covers 2 March, and the file also has a row of 3 March. `first_outside` returns that row.
+"""
 
 from __future__ import annotations
 

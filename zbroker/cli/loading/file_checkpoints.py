@@ -1,9 +1,19 @@
-"""Where `produce --once` continues: stores its checkpoints, and finds the rows that a topic has beyond one.
+"""Stores how far `produce --once` has loaded an input, and finds out where the next run continues.
 
-A checkpoint is the metadata of a group's offset, and is committed in one transaction with its rows. So it ends with its
-topic, and is in every backup. But a backup without a cut saves groups before records, and each partition at another
-moment. Hence each record also has a label, which tells what a restored topic has beyond the restored checkpoint. The
-topic's ancestors say where such rows may be, so a load reads no other records.
+A *checkpoint* here says how many rows of the input are loaded, and has nothing to do with a log's checkpoint. It is the
+metadata of an offset in a group that is named after the topic and the input, and is committed in one transaction with
+its rows. So it ends with its topic, and is in every backup. Normally, the next run just skips that many rows.
+
+After a restore, that is not enough. A backup may have saved the groups before the records, and each partition at
+another moment. The restored topic then has rows beyond the restored checkpoint, which must not be stored again. So each
+record also has a *label*: a header with the input's name, and the number of the first row that was sent together with
+it. The next run reads each partition backwards to the input's last label. The topic's ancestors say at which offsets
+such rows may be, so it reads no others. If the checkpoint has expired, or counts rows that the backup lacks, the labels
+alone decide.
+
+For example, the checkpoint counts 100 rows, and partition 0 ends with 40 records that have the label `a.csv:151`. That
+is `LastRun(first=151, count=40)`. Of the rows that belong in partition 0, the run skips all before row 151, and the
+first 40 from there on.
 """
 
 from __future__ import annotations
@@ -35,7 +45,7 @@ from zbroker.protocol import messages
 from zbroker.protocol.batch import NO_PRODUCER
 
 COLUMNS_MAX = 3500
-"""Columns whose types fit into an offset's metadata."""
+"""The most columns of a table, since their types have to fit into an offset's metadata."""
 
 
 class Checkpoint(msgspec.Struct, frozen=True):

@@ -1,4 +1,11 @@
-"""Sends a table or a list of objects. A file is checked before its first record is sent; a pipe is streamed."""
+"""Sends the rows of a CSV or JSON Lines input for `zbroker produce`, and checks them first where that is possible.
+
+A bad row in the middle would leave half of the input in the topic. So a file is read at least twice: all rows are
+checked before the first is sent. A pipe can be read only once, and may never end. If it ends within `PIPE_WAIT_S` and
+`PIPE_CHECKED` bytes, it is kept in memory and checked like a file. Otherwise its rows are sent as they arrive.
+
+With `--once`, the text passes through the `OnceSender`, which compares it with what earlier runs have loaded.
+"""
 
 from __future__ import annotations
 

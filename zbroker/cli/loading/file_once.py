@@ -1,7 +1,18 @@
-"""`produce --once`: sends the rows of an input that its topic does not have yet.
+"""Implements `produce --once`, which sends only those rows of an input that its topic does not have yet.
 
 Each run reads the input from its start, and counts its rows. New rows go into transactions, each with a checkpoint
 (`file_checkpoints`). The transactional id comes from the input's name, so a newer run fences an older one.
+
+So the command can be killed and repeated, and a logger's file can be loaded again whenever it has grown. A *checkpoint*
+here has the number of loaded rows, and the size and CRC of the bytes that were read by then. Skipping rows by their
+count is right only if the input still begins with the same bytes, and the options still make the same rows of them. So
+a run fails if the CRC, the line of the last loaded row, or the key and time of the last sent row differ, unless
+`--accept-changes` is given. A last line without a line end may still be growing, and waits for a later run.
+
+After a restore, a partition may have rows beyond the checkpoint. `Start.runs` describes those, and they are skipped
+too. They are found by the *label* of each record, a header with the input's name and a row number. No checkpoint is
+committed before the input has passed all of them. A *correction* is a load with the name of an erasure, and may have
+only rows whose keys and times that erasure selects.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
 """Decides whether a load keeps keys such as `1.0` as the input spells them.
 
-Up to 0.15.0, every load did. A topic with such keys must go on getting them, or else each device would have two keys,
-often in two partitions.
+A load here is any `zbroker produce` that takes its keys from a field. A spreadsheet may export the id 1 as `1.0`, and
+such a key normally becomes `1`, so that it matches the key that the device itself sends.
+
+Up to 0.15.0, every load kept the spelling. A topic with such keys must go on getting them, or else each device would
+have two keys, often in two partitions.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ from zbroker.formats.row_keys import is_float_spelling
 from zbroker.formats.rows import Note, shown
 
 STRETCHES = 64
-"""A topic's keys are sampled in so many places, and at least at both ends of each partition."""
+"""A topic's keys are sampled in about so many ranges of offsets, and at least at both ends of each partition."""
 STRETCH_RECORDS = 1000
 STRETCH_BYTES = 1 << 20
 

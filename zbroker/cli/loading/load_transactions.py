@@ -1,7 +1,9 @@
-"""The transactions of `produce --once`, one after the other.
+"""Runs the transactions of `produce --once`, one after the other, and repeats one that has timed out.
 
 If the command is killed, all readers of the topic wait for its transaction's timeout. So that timeout is short. A slow
 machine or a fail-over may exceed it, and then the records are sent again, in a transaction with twice the timeout.
+
+For that, each transaction keeps the calls that have sent its records. One with `LONGEST_TIMEOUT_S` is not repeated.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Shows each new result of `zbroker query --follow`."""
+"""Shows each new result of `zbroker query --follow`.
+
+A `Follower` runs the query again whenever its topics change. This module only displays the results. A terminal is
+redrawn, which would wipe earlier notes off the screen, so these are printed again below each table.
+"""
 
 from __future__ import annotations
 
