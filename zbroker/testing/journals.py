@@ -1,7 +1,8 @@
-"""The journals of `zbroker.testing.members`, and what they come to.
+"""Reads the journals that the group members of `zbroker.testing.members` write, and evaluates them for tests.
 
-The checks say which records nobody was handed, which ones two members were, and how long partitions paused. Times are
-monotonic seconds, the same in every process of a machine.
+A *journal* here is a text file with a line for each event of one member, and has nothing to do with a node's journal. A
+test kills or freezes members, and then asks which records no member has received, which were received twice, and how
+long partitions have paused. Times are monotonic seconds, which are the same in every process of a machine.
 """
 
 from __future__ import annotations

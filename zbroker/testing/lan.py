@@ -1,9 +1,12 @@
-"""A LAN on one machine, for tests: machines are network namespaces, each on a cable to one switch.
+"""Builds a LAN on one machine, so that tests can run real nodes over a network that fails.
 
-Owns the namespaces, the cables and what becomes of them: pulled, cut between two machines in one direction or both,
-slow and lossy. Linux alone, and for root alone: `why_not` says what is missing. Where the kernel has no `netem`, a
-thread of this process carries the frames of a slow cable. Nothing is left behind: what a killed run left, the next one
-clears away. Never touches the machine's own network.
+Loopback never loses or delays a packet. Here each *machine* is a network namespace, and its *cable* is a virtual
+Ethernet pair to a bridge, the *switch*. A test can pull a cable, drop the frames between two machines in one direction
+or both, or make a cable slow and lossy. If the kernel lacks `netem`, a thread of this process delays and drops the
+frames instead.
+
+This needs Linux and root, and `why_not` says what is missing. The real machine's own network is never changed. The
+names of the namespaces contain the process id, so the next run can delete those that a killed run has left.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from zbroker.testing.nodes import ClusterProcesses, NodeProcess
 NETWORK = "10.77.0"
 PORT = 5550
 NOBODY = "02:00:00:00:00:fe"
-"""A link address that no machine has: frames to it go nowhere, and nobody is told."""
+"""A MAC address that no machine has. Frames to it vanish without an error, which is how `Lan.lose` cuts a link."""
 CLONE_NEWNET = 0x40000000
 SOL_PACKET, PACKET_VNET_HDR, PACKET_IGNORE_OUTGOING, ETH_P_ALL = 263, 15, 23, 3
 FRAME_MAX = 10 + 14 + 65_536
@@ -101,7 +104,7 @@ class Lan:
             self._at(name, "link", "set", "lan", "up")
 
     def close(self) -> None:
-        """Takes it all away; whatever still runs in it loses its network."""
+        """Deletes the namespaces. A process that still runs in one of them loses its network."""
         for cable in self._slow:
             cable.stop()
         self._slow.clear()
@@ -111,7 +114,7 @@ class Lan:
 
     @contextlib.contextmanager
     def inside(self, machine: str) -> Iterator[None]:
-        """The calling thread is on that machine: sockets that it opens, threads and processes that it starts."""
+        """Moves the calling thread to a machine for a block. New sockets, threads and processes stay there."""
         before = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         try:
             there = os.open(f"/var/run/netns/{self._prefix}{machine}", os.O_RDONLY)
@@ -137,13 +140,13 @@ class Lan:
         self._at("switch", "link", "set", _port(machine), "up")
 
     def lose(self, source: str, target: str) -> None:
-        """What one machine sends to another is lost from now on; the other direction goes on."""
+        """Drops everything that `source` sends to `target` from now on. The other direction keeps working."""
         self._cut.add((source, target))
         self._at(source, "neighbor", "replace", self.addresses[target],
                  "lladdr", NOBODY, "dev", "lan", "nud", "permanent")  # fmt: skip
 
     def cut(self, ones: Sequence[str], others: Sequence[str]) -> None:
-        """Neither of the ones and the others hear each other any more."""
+        """Drops all frames between two groups of machines, in both directions."""
         for one, other in itertools.product(ones, others):
             self.lose(one, other)
             self.lose(other, one)
@@ -159,7 +162,7 @@ class Lan:
             self._slow.append(self._spliced(machine, delay, loss))
 
     def _spliced(self, machine: str, delay: float, loss: float) -> _SlowCable:
-        """The machine's cable ends in two loose ends at the switch, with a thread in between."""
+        """Takes a machine's cable off the switch, and puts a `_SlowCable` between the two."""
         near, far = f"{_port(machine)}n", f"{_port(machine)}f"
         self._at("switch", "link", "set", _port(machine), "nomaster")
         self._at("switch", "link", "add", near, "type", "veth", "peer", "name", far)
@@ -269,7 +272,7 @@ class _SlowCable:
 
 
 def _packets(interface: str) -> socket.socket:
-    """All frames that come in at an interface, with what the kernel has left undone of their checksums."""
+    """Opens a raw socket for all frames that arrive at an interface. Each has a header for any unfinished checksum."""
     end = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))
     end.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
     end.setsockopt(SOL_PACKET, PACKET_IGNORE_OUTGOING, 1)

@@ -1,4 +1,4 @@
-"""Members of a consumer group as real processes: each writes a journal of what it was handed, and when.
+"""Runs members of a consumer group as real processes. Each logs to a file, its journal, what it receives and when.
 
 A test can stop, kill and freeze them; `zbroker.testing.journals` checks what they wrote. A member ends with the process
 that started it. Run as a module, this file is such a member.

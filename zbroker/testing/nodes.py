@@ -1,8 +1,8 @@
-"""Real nodes as processes, for tests: start, kill, freeze, restart, and no process left behind.
+"""Runs real nodes as child processes, so that tests can start, kill, freeze and restart them.
 
-Owns the choice of free ports and the nodes' lives: one node is a `NodeProcess`, a cluster of several a
-`ClusterProcesses`. A test that uses them says what it needs and waits for conditions; it never sleeps for a while and
-hopes. Whatever becomes of the test, its nodes end: each watches a pipe that the test's process holds.
+One node is a `NodeProcess`, and a cluster is a `ClusterProcesses`. Tests may run in parallel, so `free_ports` reserves
+its ports against other test processes. Tests should wait for conditions with `wait_for`, and never sleep. No node
+outlives its test's process: each watches a pipe that this process holds, and stops when the pipe closes.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ LOWEST_PORT, HIGHEST_PORT = 10_000, 30_000
 
 PORTS_FILE = Path(tempfile.gettempdir()) / "zbroker-test-ports.lock"
 RESERVATIONS_MAX = 64
-"""Choices that a process keeps from others; beyond that it lets the oldest go, whose nodes have long ended."""
+"""The most ranges of ports that a process keeps reserved. It then frees the oldest, whose nodes have long ended."""
 
 
 def free_ports(count: int = PORTS_A_NODE, host: str = "127.0.0.1") -> int:
@@ -57,9 +57,10 @@ def free_ports(count: int = PORTS_A_NODE, host: str = "127.0.0.1") -> int:
 
 
 class _Reservations:
-    """Ports that processes of this machine have chosen, and may not have bound yet: record locks in one file.
+    """The ports that processes of this machine have chosen, and may not have bound yet.
 
-    The system drops them when their process ends. Within a process they do not count, so that it remembers its own.
+    A reservation is a lock on the bytes of `PORTS_FILE` at the ports' numbers. The system drops these locks when their
+    process ends. They do not exclude the same process, so it also keeps a list of its own.
     """
 
     def __init__(self) -> None:
@@ -67,7 +68,7 @@ class _Reservations:
         self._taken: deque[tuple[int, int]] = deque()
 
     def take(self, base: int, count: int) -> bool:
-        """Whether the ports were nobody's; they are this process's now."""
+        """Reserves some ports for this process. Returns False if one of them is reserved already."""
         if any(base < other + length and other < base + count for other, length in self._taken):
             return False
         try:

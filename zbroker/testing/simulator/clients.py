@@ -1,8 +1,12 @@
-"""Clients of a simulated cluster: producers, consumers, an admin, and a prober that asks nodes that do not lead.
+"""Provides the clients of a simulated cluster: producers, consumers, an admin, and a prober.
 
-The cores of `zbroker.client` decide; this module simulates the sockets and the clock around them. What clients see goes
-into a `History`. Only `Prober` speaks the protocol itself. It asks any node, as a client would that has missed every
-change of leader, and its records have no sequence numbers.
+Producers and consumers run the pure cores of the real clients, and this module simulates the sockets and the clock
+around them. What they send and receive goes into a `History`, which a test checks for lost, doubled or reordered
+records.
+
+A real client soon finds the new leader, so it rarely tests what a former leader answers. A `Prober` therefore builds
+its own requests, and sends them to random nodes, like a client that has missed every change of leader. Its records have
+no sequence numbers.
 """
 
 from __future__ import annotations
@@ -227,7 +231,7 @@ class FallibleClient(SimulatedClient):
             self.wake_soon()
 
     def on_thaw(self, read_backlog: Callable[[], None]) -> None:
-        """The threads go on. The application's may do so before the client's reads the messages that waited."""
+        """Is called at a thaw. A subclass may let its application act before it reads the messages that waited."""
         read_backlog()
 
     def _read_backlog(self) -> None:
@@ -496,7 +500,7 @@ class SimulatedConsumer(SimulatedClient):
         if isinstance(error, Diverged):
             self.positions[place] = error.details["first"]
         self.cluster.trace.note(self.name, f"is told: {error}")
-        # Whom a cut kept from a node for long is told so.
+        # These errors are the expected results of simulated faults, such as a long cut of the network.
         if not isinstance(error, TopicChanged | UnknownTopic | OffsetOutOfRange | ServersUnreachable):
             self.errors.append(error)
 
@@ -512,10 +516,11 @@ class SimulatedConsumer(SimulatedClient):
 class LatestConsumer(SimulatedConsumer):
     """A consumer that starts at the latest record while others write.
 
-    Whenever it gets an answer, it is to miss nothing that was committed after its first call.
+    However late a node answers, the consumer must not start beyond the end that the log had at its first call. It
+    would otherwise miss records that were committed after that call.
 
     Attributes:
-        checks: how many partitions it was told a beginning of.
+        checks: how many starts of partitions it has checked.
     """
 
     def __init__(

@@ -61,8 +61,8 @@ class SimulatedFile:
     def lose_power(self, rng: random.Random) -> None:
         """Keeps some of the changes that were not flushed, and drops the rest.
 
-        Each block is as some write left it, old or new, whatever its neighbours are; and the file's size is that of
-        some moment, for it is on its way by itself.
+        Each block has its old content or that after one of the writes, independently of the other blocks. The file's
+        size reaches the disk separately, so it may be that of another moment than the blocks.
         """
         count = len(self.changes)
         style = rng.choice(("all", "none", "some", "some", "some"))
@@ -480,8 +480,8 @@ def _used(folder: SimulatedFolder) -> int:
 class SimulatedStorage:
     """`zbroker.core.log.storage.Storage` over a simulated disk, in steps.
 
-    Requests of one owner's write lane run in order; others run in any order. Completions are delivered later, in any
-    order but for those of one owner's lane.
+    The requests of one owner in one lane run in order, except for reads. All others run in any order. Completions are
+    delivered in later steps, in any order.
 
     Args:
         disk: runs the requests.

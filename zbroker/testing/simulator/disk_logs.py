@@ -1,7 +1,12 @@
-"""The batches that each disk of a simulated cluster truly has, whatever its node believes.
+"""Tracks which batches each disk of a simulated cluster really has, independently of what its node believes.
 
 A `DiskLog` lists the batches of one log on one disk, and how far they are written and flushed. It is brought up to date
 after each request that runs on the disk. After a crash it is read from the files, once recovery has mended them.
+
+Checks need this to judge a node: whether an acknowledged batch was flushed, whether replicas are equal, and whether a
+recovery has found all that was flushed before the crash. A loss is not a bug if the test has caused it, for example by
+damaging a file. So flags such as `is_suspect` record which losses are excused. In the code, a `DiskLog` is called a
+*copy*.
 """
 
 from __future__ import annotations
@@ -52,7 +57,7 @@ class DiskLog:
 
     Attributes:
         batches: what is in its files, in order.
-        start_offset: log start offset.
+        start: log start offset.
         written: all below it is in the files. `flushed`: all below it is on the disk.
         flushed_before: how far it was flushed before the last recovery, which has to find all of that.
         compacted_below: below this offset it may be compacted, and need not equal other replicas.
@@ -321,7 +326,7 @@ def _split(buffer: Buffer) -> Iterator[bytes]:
 
 
 def batch_checksum(header: BatchHeader) -> int:
-    """Returns the checksum in a batch's identity. An erasure changes it, so runs with erasures replace this."""
+    """Returns the checksum in a batch's identity. An erasure changes it, so tests with erasures patch this function."""
     return header.header_crc
 
 

@@ -1,9 +1,13 @@
-"""Members of consumer groups in a simulated cluster: applications around the cores of a real consumer.
+"""Simulates the members of consumer groups, and checks that a group delivers and commits correctly.
 
-Members can crash, freeze, leave with records in hand, and be replaced under the same instance id. They share a
-`GroupDeliveries`, which checks at each delivery that the partition is the member's own and nobody else's, and at each
-commit that an application has processed the records. One case is excused: a node with a fast clock may end a session
-before the member can know.
+Each member runs the pure cores of a real consumer, with a simulated application that polls at random times. It can
+crash, freeze, leave with unprocessed records, or be replaced under the same instance id. Records count as processed
+once the application polls again. The members of a group share a `GroupDeliveries`, which has two checks:
+
+- A member delivers records only from a partition that it owns, and that no other member could deliver at that moment.
+- A committed offset is not beyond what the applications have processed.
+
+Two owners are excused in one case: a node with a fast clock may end a member's session before that member can know.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""Workers of queues in a simulated cluster: applications around the core of a real `QueueWorker`.
+"""Simulates the workers of queues. Each runs the pure core of a real `QueueWorker`, with a simulated application.
 
-Workers can crash, freeze, and leave with jobs in hand. Each tells of the attempts that its application begins and ends,
-and checks nothing itself.
+A test's `Handler` says how long each job takes, and with which outcome. A worker can crash, freeze, or leave while it
+has jobs *in hand*, which are those that its application has got and not finished. A worker checks nothing itself. It
+reports each attempt through `on_attempt` and `on_outcome`, so that the test can check, for example, that no two workers
+hold the same job.
 """
 
 from __future__ import annotations
