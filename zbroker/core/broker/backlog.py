@@ -1,8 +1,9 @@
-"""Work for clients that would take too long for one turn of the node's loop.
+"""Spreads long work for clients over several turns of the node's loop, so that one request cannot hold up the node.
 
-A job is an iterator that does a small step at a time and yields its cost: an estimate in microseconds, since the broker
-reads no clock. Jobs run at once while the budget lasts, and otherwise on later ticks. One client's jobs run in order,
-and clients take turns.
+Checking a batch of a million records at once, for example, would delay heartbeats and all other clients. Such work is a
+*job* here, which has nothing to do with a queue's jobs. It is an iterator that does a small step at a time, and yields
+the step's estimated cost in microseconds. Jobs run at once while the budget lasts, and otherwise on later ticks, which
+are then due after 1 ms. One client's jobs run in order, and the clients take turns.
 """
 
 from __future__ import annotations
@@ -13,9 +14,9 @@ from collections.abc import Callable, Iterator
 Job = Iterator[int]
 
 BUDGET_US = 8_000
-"""The cost of the steps between two ticks, but for the last step."""
+"""No further step begins once the steps since the last tick have cost so much."""
 BATCH_US, ITEM_US, BYTES_A_US = 40, 1, 500
-"""What costs are estimated by: a batch that is checked or appended, a record or name, and unpacked bytes."""
+"""For estimates: the µs to check or append a batch, the µs for a record or a name, and the bytes unpacked in one µs."""
 
 
 class Backlog:

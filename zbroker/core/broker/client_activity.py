@@ -1,7 +1,8 @@
-"""Who is connected to this node, and who has written to which topic when.
+"""Tracks which clients are connected to this node, and when each has last written to which topic.
 
 The console finds silent devices with this, and draws writers. A client is known by its user, its address and its name,
-so it is the same after it has connected again. A writer is remembered when it is gone, until the node stops.
+so it is the same after it has connected again. A writer is remembered when it is gone, until the node stops, or until
+other writers push it out (`WRITES_MAX`).
 """
 
 from __future__ import annotations

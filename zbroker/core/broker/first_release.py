@@ -1,7 +1,8 @@
-"""Refuses the clients of the first release (commit 8316e9e) by name.
+"""Recognizes the clients of zbroker's first release (commit 8316e9e), and refuses them with an error that says why.
 
-They claim today's protocol version, but have other field names and another batch header. Served, they would misread
-the replies. They give themselves away by their first request.
+They claim today's protocol version, but have other field names and another batch header. If they were served, they
+would misread the replies. Their first request gives them away, by an operation or a field that only they use. The
+connection is then remembered, so that its later requests are refused too.
 """
 
 from __future__ import annotations

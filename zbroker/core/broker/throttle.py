@@ -4,6 +4,9 @@ A request that exceeds the rate waits here, and the partitions of a user's clien
 requests in flight, so the wait slows it down. Before a waiting request would time out, the node gives it up: it sends
 a response that makes the client retry, and the retry keeps the request's place. A request is never split, so it may
 leave its bucket with a negative balance.
+
+Here, a *lane* has one client's waiting requests for one partition, in order. The lanes of a bucket stand in a *line*.
+The first lane starts one request as soon as the balance is no longer negative, and then goes to the end of the line.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Consumer groups: which member reads which partitions, and how far each group has come.
 
-Replicated state, as the metadata are: a coordinator's decision turns a request into records of the internal topic
-`__groups`, and `apply` is the only thing that changes the state, so that fail-over is replay.
+A coordinator's decision turns a request into records of the internal topic `__groups`. Only applying these records
+changes the groups' state. So after a fail-over, the new coordinator gets the same state by replaying them.
 
 ==================== ===================================================================================================
 module               what it has
@@ -20,6 +20,12 @@ module               what it has
 `offsets`            the decisions about committed offsets
 `expiry`             when an unused group expires, and what is remembered of it
 `pending_offsets`    the decisions about offsets in transactions
-`description`        a group for people
+`description`        the answers that list and describe groups
+`classic`            groups whose members use Kafka's classic protocol through a gateway
+`changes`            which groups a backup has to read again
+`lowest_offsets`     how far groups have read, so that compaction keeps their tombstones
+`lagging_copies`     which bridges, views and apps have not followed an erasure
+`abandoned_groups`   the warning about a group whose last member has fallen silent
+`stopped_apps`       which stream apps have ended by accident
 ==================== ===================================================================================================
 """

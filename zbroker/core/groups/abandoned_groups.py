@@ -1,6 +1,8 @@
-"""Warns of a group whose last member has fallen silent, if nobody takes its place.
+"""Warns of a group whose last member has fallen silent, if no member joins within `ABANDONED_AFTER_MS`.
 
-The removal itself is only information: a device may have restarted, or lost its WiFi for a moment.
+Nobody reads such a group's topics any more, and the consumer probably has crashed, since it did not leave in order. The
+removal of a silent member is by itself logged only as information: a device may have restarted, or lost its WiFi for a
+moment. The warning goes to the node's log. Nothing here is stored, so a new coordinator does not give it.
 """
 
 from __future__ import annotations

@@ -1,16 +1,21 @@
-"""Assigns the partitions of topics to the members of a group.
+"""Computes a group's target assignment: which member should read which partition.
 
-Pure functions of the members, the topics and the previous assignment. Each partition of a subscribed topic goes to
-exactly one member that subscribes to the topic.
+Each partition of a subscribed topic goes to exactly one member that subscribes to the topic. These are pure functions
+of the members, the topics and the previous assignment. There are two assignors:
 
-- `sticky` shares each topic evenly first, and the total after that. Of a topic, every subscriber gets the
-  same number of partitions, and some get an extra one. The extra ones are dealt so that the totals are even: where
-  subscriptions are equal, they differ by one at most. Within that, members keep what they have, and what is free goes
-  to members near its leader (whose `rack` is the leader's name, or the leader's rack).
-- `range`: each topic's partitions in order, in equal runs, to its members in the order of their names (of instances,
-  where they have one): partition 3 of two topics of the same size goes to the same member. Knows no past.
+- `sticky` balances the members, and moves few partitions, since every move interrupts the reading. It first shares each
+  topic evenly: every subscriber gets the same number of its partitions, its *share*, and some get one *extra*
+  partition. The extras are dealt out so that the members' totals, their *loads*, are even. If all members subscribe to
+  the same topics, the loads differ by one at most. Within these rules, members keep what they have. A free partition
+  goes to a member *near* its leader if possible: one whose `rack` is the leader's name or the leader's rack.
+- `range` cuts each topic's partitions into consecutive ranges, and gives these to the subscribers in the order of their
+  instance names, or else their ids. So if two topics have the same size and subscribers, partition 3 of both goes to
+  the same member, as a join needs it. It ignores the previous assignment.
 
-Takes near-linear time where subscriptions are equal, and with each different subscription a pass more.
+For example, two members subscribe to two topics of three partitions each. `sticky` gives each member one partition of
+each topic and one extra, so three in all. `range` gives the first member four, and the second two.
+
+The time is nearly linear if all subscriptions are equal. Each different subscription adds one pass.
 """
 
 from __future__ import annotations
@@ -54,7 +59,7 @@ def assign(assignor: str, members: Mapping[str, MemberSubscription], catalog: To
 
 
 def assign_range(members: Mapping[str, MemberSubscription], catalog: TopicCatalog) -> Assignment:
-    """See the module."""
+    """Returns each member's partitions by the assignor `range`."""
     assignment: Assignment = {member: [] for member in members}
     order = sorted(members, key=lambda member: (members[member].sort_name or member, member))
     subscribers: dict[str, list[str]] = {}
@@ -75,7 +80,7 @@ def assign_range(members: Mapping[str, MemberSubscription], catalog: TopicCatalo
 
 
 def assign_sticky(members: Mapping[str, MemberSubscription], catalog: TopicCatalog) -> Assignment:
-    """See the module."""
+    """Returns each member's partitions by the assignor `sticky`."""
     sharing = _StickyAssignor({member: members[member] for member in sorted(members)}, catalog)
     for share in sharing.shares:
         sharing.give_shares(share)
@@ -257,7 +262,9 @@ class _StickyAssignor:
         return near if rack == leader else [*near, *self._near_names.get(rack, ())]
 
     def _give_near(self, share: _TopicShares, room: dict[str, int], give: Callable[[str, int], None]) -> list[int]:
-        """Gives free partitions to members near their leaders that have room; answers what is left."""
+        """Gives free partitions to members near their leaders, as many as `room` allows each. Returns the other
+        partitions.
+        """
         if not self._near_names or not room:
             return share.free
         left = []

@@ -1,10 +1,20 @@
-"""Tells a backup which groups it has to read again while commits are paused, so that the pause stays short.
+"""Tells a backup which groups it has to read again, so that it pauses the commits of transactions only briefly.
 
-These are all groups of consumers, the *readers*, but only those groups of *loads* that have changed. A load is a run of
-`produce --once`, which keeps its checkpoint in a group. Loads pile up, one for each file, and most never change again.
+A backup needs all groups' offsets and all partitions' ends from a moment at which no transaction is being committed. So
+it pauses these commits while it reads them. But a cluster may have tens of thousands of groups of *loads*: each run of
+`produce --once` keeps its checkpoint in a group, one for each file, and most never change again. Reading them all would
+make the pause long. So the backup works in two steps:
 
-The backup passes in the *version* that it got when it first read the groups. Nothing here is stored: a version counts
-only at the coordinator that gave it, and any other coordinator names all groups.
+1. Before the pause, it lists and reads all groups. Each coordinator's list comes with a *version*, which stands for the
+   changes so far.
+2. During the pause, it lists the groups again, and passes that version. It gets only the loads that have changed since,
+   and all other groups, the *readers*. These commit all the time, so their changes are not tracked.
+
+For example, the backup has got the version "T/7". Then one load commits, which is change 8. `names_since("T/7")`
+returns the readers and that load.
+
+Nothing here is stored. A version is valid only at the coordinator that gave it, and any other coordinator answers with
+all groups.
 """
 
 from __future__ import annotations
@@ -19,7 +29,7 @@ class GroupChanges:
     """The changes that one coordinator has made.
 
     Args:
-        term: differs from that of every other coordinator of the partition.
+        term: the first part of each version. It differs from that of every other coordinator of the partition.
     """
 
     def __init__(self, state: GroupsState, term: str) -> None:
@@ -28,7 +38,7 @@ class GroupChanges:
         self._count = 0
         self._readers = {name for name in state.groups if not name.startswith(LOAD_PREFIX)}
         self._loads: dict[str, int] = {}
-        """The count at each load's last change, in that order."""
+        """By load, the value of `_count` at its last change. The latest change comes last."""
 
     @property
     def version(self) -> str:

@@ -1,8 +1,13 @@
-"""Groups whose members use Kafka's classic protocol, and assign the partitions among themselves.
+"""Lets a Kafka gateway run a group whose members use Kafka's classic protocol, and assign the partitions among
+themselves.
 
-A Kafka gateway holds such a group: it is the only member, a static one with the assignor `classic`. It is given no
-partitions and may commit any. Nobody else can join meanwhile, and a gateway whose session has ended commits nothing.
-The group keeps the ids of the members that the gateway stands for, so that they go on at the next gateway.
+zbroker's coordinator does not speak that protocol, so a gateway runs its joins and syncs. Two gateways must not do that
+for the same group, or two consumers would read one partition. So the gateway *holds* the group: it joins as the only
+member, a static one with the assignor `classic`. It is given no partitions, and may commit offsets in any. Nobody else
+can join meanwhile, and a gateway whose session has ended commits nothing.
+
+The group's record keeps the ids and the generation (Kafka's rebalance counter) of the consumers behind the gateway. So
+if the gateway fails, they can go on at the next one without a rebalance.
 """
 
 from __future__ import annotations
@@ -59,7 +64,9 @@ def members_of(group: Group, sessions: Sessions) -> list[GroupMember]:
 
 
 def generation_of(members: list[GroupMember], protocol_type: str = "") -> ClassicGeneration | None:
-    """What is kept of the members that a gateway names. It names no generation where it has shortened their ids.
+    """Returns what the group's record keeps of the members that a gateway names; None if it keeps nothing.
+
+    A gateway that has shortened the members' ids names no generation, and nothing is kept then.
 
     During a rebalance, an empty id is kept too: the members may not have heard yet that one of them is gone, and nobody
     would read its partitions if they went on. A gateway that does not know this sign takes it for a silent member.

@@ -1,8 +1,14 @@
 """Sends Kafka's consumers back to their committed offsets when the cluster may have started from disk images.
 
-Their positions have no leader epochs, so a position from the lost time would pass for a position in the new records.
-A member that is removed drops its positions, and cannot commit them. zbroker's consumers check theirs, and stay.
-Kafka Connect's workers stay too: they have no positions, and Connect pauses a lost worker's tasks for minutes.
+A cluster that starts from images has lost its newest records, and gives their offsets to new ones. A consumer that kept
+running may have read up to offset 120, while the log now ends at 100. It would skip the next 20 records unnoticed.
+zbroker's consumers detect that by the leader epoch of their position. The positions of Kafka's consumers have no leader
+epochs.
+
+The nodes cannot tell a start from images from a start after a power cut. So after a crash of all nodes, the coordinator
+removes Kafka's consumers from their groups. A member that is removed drops its positions, cannot commit them, and joins
+again. zbroker's consumers stay. Kafka Connect's workers stay too: they have no positions, and Connect pauses a lost
+worker's tasks for minutes.
 """
 
 from __future__ import annotations

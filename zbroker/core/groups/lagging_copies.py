@@ -34,7 +34,8 @@ def find_lagging(
     Args:
         erasures: by topic id; only the topics that have any.
     """
-    # Without erasures, only a copy's own word counts, as after a restore has undone the one that it had followed.
+    # If no topic has an erasure, only a copy that reports an obstacle can lag. It does so, for example, after a
+    # restore has undone the erasure that it had followed.
     names = state.groups if erasures else sorted({key.group for key in state.obstructed})
     for group in (state.groups[name] for name in names):
         for topic_id, positions in group.offsets.items():

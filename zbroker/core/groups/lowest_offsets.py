@@ -38,6 +38,7 @@ def lowest_offsets(
 
 
 def _positions(group: Group, topic_id: str, catalog: TopicCatalog) -> Iterator[tuple[int, int, int]]:
+    """Yields number, offset and leader epoch of each partition of a topic that a group reads, or has yet to read."""
     positions = group.offsets[topic_id]
     if 0 in positions and is_final_rows_note(positions[0].metadata):
         return  # a view does not read its own topic

@@ -1,10 +1,16 @@
-"""The decisions about offsets that are committed in a transaction: they are pending until its marker says its outcome.
+"""Keeps the offsets that are committed in a transaction *pending*, until the transaction's marker commits or aborts
+them.
 
-Of two commits in a partition the later one counts, whichever transaction ends first. So an offset that becomes the
-committed one removes those that were pending before it. It is written before they are removed: a long decision is
-several batches, and a marker that is repeated after a crash between them does the rest.
+A program that reads, transforms and writes commits its input offsets in the same transaction as its results. If the
+offsets took effect at once, an abort would skip those records. While a partition has a pending offset, nobody knows
+where the group stands there, so a request for that offset has to be repeated (`check_stable`).
 
-Never decides who may commit: `offsets` does.
+Of two commits in a partition the later one wins, whichever transaction ends first. For example, A commits offset 10 in
+a transaction, and then B commits 20 in another. If B's marker comes first, A's marker must not set the group back to
+10. So an offset that becomes the committed one removes those that were pending before it. It is written before they are
+removed: a long decision takes several batches, and after a crash between them, the repeated marker finishes the work.
+
+Nothing here changes the state. `offsets` decides who may commit.
 """
 
 from __future__ import annotations
@@ -31,7 +37,7 @@ from zbroker.shared.topics import TopicIdPartition
 
 
 def hold(group: Group | None, records: Iterable[Record], request: CommitOffsets, number: int) -> Iterator[Record]:
-    """The records of a commit, with its offsets as pending ones of the producer's transaction of that number."""
+    """Yields a commit's records, with its offsets turned into pending ones of the producer's transaction `number`."""
     for record in records:
         if not isinstance(record, OffsetRecord):
             yield record
@@ -47,10 +53,11 @@ def hold(group: Group | None, records: Iterable[Record], request: CommitOffsets,
 
 
 def replaced(group: Group, records: Iterable[Record], request: CommitOffsets) -> Iterator[Record]:
-    """The end of the pending offsets that a commit without a transaction replaces.
+    """Yields the tombstones of the pending offsets that a commit outside any transaction replaces.
 
     Raises:
-        NotReady: it is not from a member. What a reset would skip or repeat is not known before the outcome is.
+        NotReady: the commit is a reset, by a client that is no member, and a partition has a pending offset. What the
+            reset would skip or repeat is not known before the transaction has ended.
     """
     for record in records:
         if isinstance(record, OffsetRecord):
@@ -68,7 +75,7 @@ def _is_late(request: CommitOffsets, value: OffsetValue | PendingValue | None) -
 
 
 def end(group: Group, marker: Marker, run_time: int) -> Iterator[Record]:
-    """The records of a marker. There are none for a copy of it, since nothing is pending under its number any more."""
+    """Yields the records that commit or abort a transaction's pending offsets. A repeated marker finds none left."""
     for partition, pending in sorted(group.pending.items()):
         own = pending.get(marker.producer_id)
         if own is None or own.number != marker.number:

@@ -1,7 +1,9 @@
-"""From the present owners to a new target, without a moment at which a partition has two owners.
+"""Moves a group's partitions from their present owners to a new target assignment, so that none ever has two owners.
 
-A *target* names the final owner of each partition. Each member goes there by itself, and only its own record
-changes with each step:
+If a partition went to its new owner at once, the former owner would still be reading it, and records would be processed
+twice. So it is first *revoked*: the former owner is told to stop, commit its offset, and report the release. Only then
+is the partition free for the new owner. The *target* names the final owner of each partition. The group's epoch grows
+with each new target. Each member gets to its target by itself, and each step changes only its own record:
 
 ==================================== ===============================================================================
 a partition of the member's          what its record says next
@@ -14,8 +16,13 @@ releasing, the member says that it   free, if the member said so at the epoch of
 is released                          before that may have crossed a reply that gave the partition
 ==================================== ===============================================================================
 
-A record that gives a partition comes behind the one that says it is free, so that every beginning of the log has at
-most one holder of each. Nothing here is changed: these are functions from the state to records.
+For example, a has partitions 0 and 1, and b joins, which begins epoch 2 with the target a: 0, b: 1. a's record gets 1
+as releasing, revoked at epoch 2, and b has nothing yet. a reports at epoch 2 that it owns only 0. Now 1 is free, and is
+assigned to b. The same report at epoch 1 would not count: a may have sent it before it heard that it had got 1.
+
+The record that assigns a partition comes behind the record that frees it. So wherever the log is cut off by a
+fail-over, each partition has at most one owner. Nothing here changes the state: these functions only return new values
+for records.
 """
 
 from __future__ import annotations
@@ -73,7 +80,10 @@ def make_target(
 def _current_partitions(
     group: Group | None, name: str, previous: TargetAssignment | None
 ) -> Collection[TopicIdPartition]:
-    """What a member was to have, or where no target is known, has: what it is releasing last."""
+    """Returns the partitions that a member should keep if possible: its previous target, or else what it owns.
+
+    Those that it is releasing come last, so that it loses them first.
+    """
     if previous is not None and name in previous.by_member:
         return previous.by_member[name]
     member = None if group is None else group.members.get(name)
@@ -101,7 +111,7 @@ def is_reached(group: Group, target: TargetAssignment) -> bool:
 
 
 def reconcile(group: Group, target: TargetAssignment, member: Member) -> MemberValue | None:
-    """The member's record as it should be by now, at the group's present epoch; None where it is so."""
+    """Returns the member's record after its next step towards the target; None if it can take no step now."""
     wanted = target.by_member.get(member.id, {})
     holders, epoch = group.owners, group.epoch
     assigned: dict[TopicIdPartition, int] = {}
@@ -124,7 +134,7 @@ def reconcile(group: Group, target: TargetAssignment, member: Member) -> MemberV
 
 
 def newly_released(member: Member, owned: Collection[TopicIdPartition], at_epoch: int) -> list[TopicIdPartition]:
-    """What a member has released, by what it says to own and the epoch that it knew when it said so."""
+    """Returns the revoked partitions that a member has released, by what it has reported as `owned` at an epoch."""
     return [
         partition
         for partition, (_, revoked) in member.releasing.items()

@@ -1,10 +1,12 @@
-"""The records of `__groups`: one a group, one a member, one a committed, pending or expired offset, each under its key.
+"""Defines the records of the internal topic `__groups`, and encodes and decodes them.
 
-The topic is compacted, so each value is the whole of what is known under its key, and none means that it is gone. Key
-and value are MessagePack: the key an array that begins with the record's kind, the value a map or a time. A
-partition of the topic has the records of every group whose name hashes to it (`partition_of`).
+There is one record for each group, for each member, and for each committed, pending or expired offset. An offset is
+*pending* while its transaction is open, and has *expired* if its unused group was deleted to make room. A *position* is
+an offset with what was committed along with it. A coordinator rebuilds its groups from these records.
 
-Owns the layout. Never decides and never applies.
+The topic is compacted, so each value has everything that is known under its key, and a tombstone means that the thing
+is gone. Key and value are MessagePack. The key is an array that begins with the record's kind, and the value is a map
+or a time. All records of a group are in the partition to which its name hashes (`partition_of`).
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ TOPIC = topics.GROUPS_TOPIC
 AssignedPartitions = dict[str, dict[int, int]]
 """Partitions by topic id and number, each with the member epoch at which it was given."""
 RevokedPartitions = dict[str, dict[int, tuple[int, int]]]
-"""Partitions on their way back, each with the epoch at which it was given and the one at which it was revoked."""
+"""Partitions that a member has to release, each with the epochs at which it was assigned and revoked."""
 
 
 class GroupKey(NamedTuple):
@@ -109,7 +111,7 @@ class OffsetValue(msgspec.Struct, frozen=True, omit_defaults=True):
             out by now can still be told whether its last commit was carried out.
         run_time: the cluster's run time when it was committed, ms: its age is counted from there.
         first_added: the topic's partition count at the group's first commit (`added_partitions`); 0 if not stored.
-        waits_until: the records below it wait on purpose, as for an archive's next file.
+        waits_until: the reader holds back the records below this offset on purpose, as for an archive's next file.
         first_run_time: the `run_time` of the group's first commit in the partition; -1 if not stored.
         followed: the last erasure that the reader's copy has applied, if it keeps a copy.
     """
@@ -135,7 +137,7 @@ class PendingValue(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         position: what is committed with the transaction; None removes the committed one.
         number: which of the producer's transactions it is.
-        order: above that of all that were pending in the partition when it came.
+        order: higher than that of every offset that was pending in the partition when this one was committed.
         member, commit_number: as in the request.
     """
 

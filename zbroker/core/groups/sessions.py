@@ -1,14 +1,19 @@
-"""Members' sessions: when each member was last heard, which heartbeat is held, and what the member was told.
+"""Keeps the deadlines of a coordinator's members: for their sessions, their waiting heartbeats, and their releases.
 
-None of it is in a record. A new coordinator starts as if it had just heard every member, and had told them nothing.
+A member that sends no heartbeat for its session timeout is removed, so that others get its partitions. So is one that
+does not release a revoked partition in time. A heartbeat without news is *held* unanswered for a while, so that the
+member hears of a new assignment at once.
+
+None of this is stored. A new coordinator starts as if it had just heard every member, and had told them nothing.
 Sessions have a clock of their own, which stands still while the node does: a node that was frozen does not expel
-members for heartbeats that it could not receive. So a session never ends here before it has ended by the member's own
-count, which began earlier, when the heartbeat was sent.
+members for heartbeats that it could not receive. A member counts its session too, from when it sent its heartbeat. So
+the session never ends here before it has ended for the member.
 
 A member sends its next heartbeat once it has an answer, and answers wait for the disks. That wait is not the member's
 silence: a session lasts while an answer is owed, and for at least half of its timeout afterwards.
 
-Owns the deadlines. Never decides what follows from one. Nothing here takes time in proportion to the members.
+This module only says which deadlines have passed, and the coordinator acts on them. The deadlines are in heaps, so a
+tick does not look at every member.
 """
 
 from __future__ import annotations
@@ -84,12 +89,12 @@ class Sessions:
         self._owed: dict[Any, MemberSession] = {}
         self._order = itertools.count()
         self._ends: list[tuple[int, int, MemberSession]] = []
-        """When to look whether a session has ended: one entry a seat."""
+        """A heap of the times at which to check whether a session has ended. `expired` renews its entries."""
         self._waits: list[tuple[int, int, MemberSession, PendingHeartbeat]] = []
         self._releases: list[tuple[int, int, MemberSession]] = []
 
     def advance(self, now: int) -> None:
-        """Time passes."""
+        """Advances the sessions' clock to a monotonic time, but by `CLOCK_STEP_MAX_MS` at most."""
         self.clock += min(max(0, now - self._last), CLOCK_STEP_MAX_MS)
         self._last = max(now, self._last)
 
@@ -133,7 +138,7 @@ class Sessions:
         session.timeout = timeout
 
     def hold_heartbeat(self, session: MemberSession, requester: Any, wait: int) -> None:
-        """A heartbeat waits for news."""
+        """Keeps a heartbeat unanswered until there is news for its member, or for `wait` ms."""
         session.pending = PendingHeartbeat(requester, self.clock + wait)
         heapq.heappush(self._waits, (session.pending.deadline, next(self._order), session, session.pending))
 
@@ -150,7 +155,9 @@ class Sessions:
             session.answered_at = self.clock
 
     def set_release_deadline(self, session: MemberSession, timeout: int | None) -> None:
-        """A member has so many ms to release what it is to; None: nothing is to be released."""
+        """Gives a member `timeout` ms to release its revoked partitions, unless it has a deadline already. None clears
+        it.
+        """
         if timeout is None:
             session.release_deadline = None
         elif session.release_deadline is None:

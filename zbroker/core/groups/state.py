@@ -1,15 +1,23 @@
-"""What the records of one partition of `__groups` make: its groups, their members and their positions.
+"""Builds the consumer groups of one partition of `__groups` from its records: their members and committed offsets.
 
-Replicated state: only `apply` changes it, without a clock or chance, so the same records make the same state on every
-node. A compacted log makes the same state in the end, though it lacks records on the way. So each record is applied by
-itself, and a group exists as soon as any record of it does.
+Every replica of the partition builds this state, so that it can take over as the coordinator. Only `apply` changes it,
+and uses no clock and no randomness, so the same records give the same state on every node. The topic is compacted, so a
+replay may lack earlier records, and may meet a member before its group. Therefore each record is applied by itself, and
+a group exists as long as it has a record of its own, a member, or a committed or pending offset.
+
+A *position* is a committed offset with what was committed along with it. One such thing is `followed`. A bridge or an
+app that keeps a *copy* of a topic's records elsewhere has to remove erased records from that copy too. In `followed` it
+names the last erasure that it has carried out, or the `obstacle` that keeps it from doing so.
+
+`apply` also keeps some indexes, which always agree with the records: `Group.owners` and `Group.instances` with the
+members, `obstructed` with the positions, and each `Usage` with the groups of its kind.
 
 ============================== =====================================================================================
 record                         what becomes true
 ============================== =====================================================================================
 group, with a value            the group's epoch, its assignor, since when it is empty
 group, without                 the group is gone, when neither members nor positions are left
-member, with a value           what the member subscribed to, may read, and has to release; it is the holder of both
+member, with a value           what the member subscribed to, may read, and has to release; it owns both kinds
 member, without                the member is out, and holds nothing
 offset, with a value           the position
 offset, without                no position
@@ -97,7 +105,7 @@ class Group(msgspec.Struct):
 
     @property
     def is_gone(self) -> bool:
-        """Whether nothing is known of it."""
+        """Whether the group has neither a record of its own, nor members, nor committed or pending offsets."""
         return not (self.has_record or self.members or self.offsets or self.pending)
 
 
@@ -115,7 +123,8 @@ class GroupsState:
         expired: when offsets expired, by the name of their group, which need not exist any more.
         loads: what the groups of `produce --once` use. They have limits of their own, and so push out no reader.
         readers: what all other groups use.
-        obstructed: the offsets whose copies say that they cannot follow their topics.
+        obstructed: the keys of the positions whose `followed` names an obstacle. With these, `lagging_copies` finds
+            such groups without looking at all groups, if no topic has an erasure.
     """
 
     def __init__(self) -> None:
@@ -130,7 +139,9 @@ class GroupsState:
         return self.loads if group.startswith(LOAD_PREFIX) else self.readers
 
     def growth(self, record: Record) -> int:
-        """What a record would add to `Usage.size`."""
+        """Returns by how many bytes a record would change `Usage.size`, so that the coordinator can check its limit
+        first.
+        """
         group = self.groups.get(record.key.group)
         if isinstance(record, OffsetRecord):
             before = None if group is None else group.offsets.get(record.key.topic_id, {}).get(record.key.partition)
@@ -146,7 +157,7 @@ class GroupsState:
         return _generation_size(record.value) - _generation_size(group)
 
     def apply(self, record: Record) -> None:
-        """Makes one record true."""
+        """Changes the state as one record says; see the module's table."""
         if isinstance(record, ExpiredRecord):
             _put(self.expired, record.key.group, record.key, record.value)
             return
@@ -247,7 +258,7 @@ def _flat(nested: dict[str, dict[int, V]]) -> dict[TopicIdPartition, V]:
 
 
 def by_topic_id(flat: dict[TopicIdPartition, V]) -> dict[str, dict[int, V]]:
-    """Partitions by topic id, in order: as they stand in a record."""
+    """Returns values by topic id and then by partition number, sorted, which is the form that records have."""
     found: dict[str, dict[int, V]] = {}
     for (topic_id, partition), value in sorted(flat.items(), key=lambda item: item[0]):
         found.setdefault(topic_id, {})[partition] = value

@@ -1,6 +1,10 @@
-"""Decides which stream apps are missing: they were started by hand, and have ended although nobody meant them to.
+"""Decides which stream apps are *missing*: they were started by hand, and have ended although nobody meant them to.
 
-Only a worker knows how it was started and stopped. It says so in the metadata of its offsets, which outlast a reboot.
+A node restarts an app that runs as a service, but nothing restarts one that was started in a shell and has died, as in
+a reboot. The finding `app_without_workers` names such an app if it has unread input.
+
+Only a worker knows how it was started and stopped. A worker that was started by hand commits its offsets with the note
+`BY_HAND_NOTE`, and changes the note when it is stopped on purpose. The offsets outlast a reboot.
 """
 
 from __future__ import annotations

@@ -1,8 +1,13 @@
-"""Each group's target assignment: when a new one is made, and how the members get there.
+"""Decides when each group gets a new target assignment, or *target*, and leads the members there step by step.
 
-Owns what is known of a group beside its records: its target, when the next one is due, and the requests of new members.
-A join does not change anything by itself. It waits until a new target is due, like everything else that needs one.
-Two targets of one group are at least `REBALANCE_DELAY_MS` apart, and more where the group is large.
+A group needs a new target when members join or leave, or when their subscriptions or topics change. If hundreds of
+members start together, a target for each join would keep the node busy and move partitions again and again. So such an
+event only makes a target *due*, and one target serves all that has happened until then. A new member's request waits
+for it. Two targets of one group are at least `REBALANCE_DELAY_MS` apart, and more if the group is large. The work of
+one call is limited too, since it runs on the node's event loop.
+
+The target, the time of the next one and the waiting joins are only in memory (`GroupRuntime`). The records have the
+group's epoch, and what each member owns.
 
 ============================= =====================================================================================
 on                            effect
@@ -34,15 +39,15 @@ from zbroker.protocol.messages import GroupHeartbeat, GroupHeartbeatReply
 from zbroker.shared.topics import TopicIdPartition
 
 REBALANCE_DELAY_MS = 50
-"""How long one group's target stands at least."""
+"""The least time between two targets of one group."""
 MEMBERS_PER_DELAY_MS = 4
-"""And a ms longer for so many members."""
+"""That time is 1 ms longer for every so many members."""
 MEMBERS_PER_TICK = 1_000
-"""Members whose targets are made in one go, but for the last group's: a few ms of work. The others follow."""
+"""One call stops making targets once it has made them for so many members, which takes a few ms."""
 COMPARISONS_PER_TICK = 10_000
-"""The same for the comparisons of subscriptions with the names of topics."""
+"""One call also stops after so many comparisons of subscribed patterns with the names of topics."""
 HEARTBEAT_MS = 2_500
-"""How often a member is to be heard; sooner where its session is short."""
+"""The heartbeat interval that members are told, unless a quarter of their session timeout is less."""
 
 
 class GroupRuntime(msgspec.Struct):
@@ -126,7 +131,7 @@ class TargetAssignments:
             self._due[group] = None
 
     def make_due(self) -> None:
-        """Makes the targets that are due, as many as are not too much work for now."""
+        """Makes the targets that are due, up to the limits of one call. The next call goes on with the others."""
         if self._result.refusal is not None:
             return
         members, most = 0, self.catalog.comparisons + COMPARISONS_PER_TICK
@@ -160,6 +165,9 @@ class TargetAssignments:
                 self.request(name)
 
     def _is_affordable(self, name: str) -> bool:
+        """Returns whether a group's patterns can be matched in reasonable time. If not, it adds the group to
+        `too_costly`.
+        """
         if name not in self.too_costly and self._is_too_costly(name):
             self.too_costly[name] = None
         return name not in self.too_costly
@@ -167,7 +175,9 @@ class TargetAssignments:
     # How ---
 
     def _make(self, name: str, runtime: GroupRuntime) -> int:
-        """Makes one group's target; how many members that was for."""
+        """Makes one group's target, and admits its waiting members. Returns the number of members, as a measure of the
+        work.
+        """
         group = self._result.state.groups.get(name)
         joining, runtime.joining = runtime.joining, {}
         joined = {member: new_member(request) for member, (_, request) in joining.items()}
@@ -277,7 +287,9 @@ class TargetAssignments:
         )
 
     def _is_spare(self, group: Group, member: Member) -> bool:
-        """Whether others are to have all that the member has subscribed to, and all of that is there."""
+        """Returns whether a member has no partitions only because other members get them all, and not for a missing
+        topic.
+        """
         target, topics = self.target(group.name), member.value.subscribed_topics
         if (
             target is None

@@ -1,9 +1,12 @@
-"""The topics as a coordinator sees them, and which of them a subscription means.
+"""Gives a group coordinator what it needs to know of the topics, and finds the topics that a subscription means.
 
-Owns the rule of matching: a name means itself, and a pattern, which is what has a `*` in it, every topic that it fits;
-topics whose names begin with `__` are the system's own and fit no pattern. A topic into which a backup is being
-restored matches nothing: its members begin at the offsets that are restored with it. Never knows what else the metadata
-say.
+A subscription is a list of names and patterns. A name means that topic. A pattern has a `*`, and means every topic that
+it fits, except internal topics and the topic of forbidden MQTT messages. A topic into which a backup is being restored
+matches nothing, because its readers have to begin at the offsets that are restored with it.
+
+Matching runs on the node's event loop, and a cluster may have thousands of topics. So results are cached, a pattern is
+compared only with the names that begin like it, and `cost` lets the coordinator refuse patterns that take too long. A
+catalog's topics never change: the node makes a new catalog when the metadata change.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import msgspec
 from zbroker.shared.topics import app_of_registry, app_registry, matches_pattern, needs_its_name
 
 CACHE_MAX = 4 << 20
-"""Characters of subscriptions and ids of their topics that are remembered."""
+"""The cache of matches is emptied beyond this size, counted in characters of subscriptions and in matched topics."""
 
 
 class CatalogTopic(msgspec.Struct, frozen=True):

@@ -1,6 +1,8 @@
-"""What a request of a group must look like to be taken: names, counts, times. Everything else is the coordinator's.
+"""Checks that a group's name and a member's heartbeat are within fixed bounds, before the coordinator acts on them.
 
-Owns the bounds. Bad input is answered with `invalid_request` and a sentence that says what was expected.
+The coordinator stores and matches what members send, so without these bounds one client could fill its memory or hold
+up its node. Bad input is answered with `invalid_request` and a sentence that says what was expected. The checks that
+depend on the groups' state are in `coordinator`.
 """
 
 from __future__ import annotations
@@ -14,11 +16,14 @@ TOPICS_MAX = 1_000
 SUBSCRIPTION_MAX = 64 << 10
 """Characters that they may have together."""
 KAFKA_TOPICS_MAX, KAFKA_SUBSCRIPTION_MAX = 5_000, 256 << 10
-"""The same for a client of Kafka, whose gateway names every topic of its regular expression."""
+"""These two limits for a client of Kafka. They are higher, since its gateway turns a regular expression into a list of
+topics."""
 OWNED_MAX = 1 << 16
 """Partitions that a member may report."""
 SESSION_MIN, SESSION_MAX = 500, 3_600_000
+"""The range of a member's `session_timeout`, in ms."""
 RELEASE_MIN, RELEASE_MAX = 500, 86_400_000
+"""The range of a member's `rebalance_timeout`, in ms: how long it may take to release a revoked partition."""
 
 
 def check_group(name: str) -> None:

@@ -5,6 +5,10 @@ name. It does so once all configured voters are reachable, have empty disks, and
 then sends the identity to the other voters, and no node votes before the identity is on its disk. A new node that joins
 an existing cluster saves only the cluster's id; the metadata log tells the node whether it votes.
 
+Raft needs all first voters to begin with the same set of voters, or they could form two clusters. The id on each disk
+also keeps a node from mixing with another cluster later. Nodes learn about each other from *handshakes*: messages that
+each node keeps sending to the others, with its disk's id and the voters in its configuration file.
+
 ======== ============================================= ======== ====================================================
 state    on                                            next     effect
 ======== ============================================= ======== ====================================================

@@ -38,7 +38,7 @@ class ClusterClock:
     def __init__(self) -> None:
         self.run_time = self.offset = 0
         self._counts_until = _NO_END
-        """The latest time that counts before the next reading, in case the process is suspended until then."""
+        """The monotonic time at which `stamp_at` stops growing, so that a suspended process adds little run time."""
 
     def stamp_at(self, now: int) -> int:
         """The run time to stamp a new batch with. It may be a little too high, but not too low.

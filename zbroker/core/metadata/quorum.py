@@ -3,10 +3,12 @@
 `MetadataQuorum` joins four parts: a `Voter` takes part in elections, a `Replica` copies the log, the `ClusterState` is
 the result of the log's records, and a `SnapshotManager` lets the log be shortened.
 
-There are two states. `cluster_state` has all committed records that are applied, on every node; readers see only this
-one. `uncommitted_state` has all records in the leader's log, so that each decision of the controller builds on the
+The metadata exist twice. `cluster_state` has all committed records that are applied, on every node; readers see only
+this one. `uncommitted_state` has all records in the leader's log, so that each decision of the controller builds on the
 previous one. It ends with the leadership. A decision is answered once `cluster_state` has it. The modules in
 `controller/` make the decisions.
+
+A peer is *linked* once it and this node know each other's incarnation, which is also called its *start* here.
 
 ========= ====================================== ========= =============================================================
 state     on                                     next      effect

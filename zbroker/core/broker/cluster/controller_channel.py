@@ -1,8 +1,9 @@
-"""Requests of this node to the controller, wherever that is: its own, and those that it passes on for clients.
+"""Sends this node's requests to the controller, wherever that is: its own, and those that it passes on for clients.
 
-Owns the requests that await a reply. A request is repeated to the current controller until it is answered, for
-messages may be lost and controllers change; every request is made so that the same again does no harm. An answer takes
-effect once this node has applied the metadata that it goes by: so the caller sees its effect here.
+Messages may be lost, and the controller may change. So a request is repeated to the current controller until it is
+answered, and every request is designed so that a repetition does no harm. An answer says up to which offset the
+metadata log has its decision. The caller gets it only once this node has applied the log that far, and so sees the
+effect in the local metadata.
 
 ======== ======================================== ======== ========================================================
 state    on                                       next     effect
@@ -15,12 +16,14 @@ answered the metadata are applied so far          done     the caller gets the r
 answered they are not after `APPLY_TIMEOUT_MS`    asked    asked again: no controller can have meant that answer
 ======== ======================================== ======== ========================================================
 
-Any node answers questions about topics from the metadata that it has applied. If these are stale, a node that knows
-better refuses what they name, and the client asks again; but "there is no such topic" ends the matter. So before a node
-says that, it asks the controller how far the metadata are committed, and applies them up to there (`when_caught_up`).
+Any node answers questions about topics from the metadata that it has applied. Most stale answers correct themselves: a
+client that is sent to a former leader is refused there, and asks again. But a client believes "there is no such topic".
+So before a node says that, it asks the controller how far the metadata are committed, and applies them up to there
+(`when_caught_up`).
 
-On the other side, a request that a peer's incarnation repeats is decided once: it is answered again as it was, or once
-its decision is committed. Only the incarnation that asked gets the answer, since each counts from one.
+This module also takes the other nodes' requests while this node is the controller. It remembers its latest answers, so
+a repeated request gets the same answer, and is not decided again. Only the incarnation that asked gets the answer,
+since each incarnation numbers its requests from one.
 """
 
 from __future__ import annotations

@@ -1,17 +1,22 @@
-"""The controller: takes requests that only the controller decides, and does what it owes the cluster by itself.
+"""Does the controller's work while this node is the controller: it decides requests, and watches over the cluster.
 
-Owns when a node is fenced, and which nodes belong to the cluster by their files. Works only while this node
-leads the metadata and is ready. Every decision is made on the draft, by the pure functions of `core.metadata`, and
-answered once it is committed: a refusal too, for it may go by what is not committed yet. Never acts on a decision:
-each node does, once it has applied it.
+The decisions themselves are the pure functions in `core.metadata.controller`. This module calls them with the *draft*,
+which is the uncommitted state, and appends their records to the metadata log. It answers once these are committed. A
+refusal waits for a commit too, since it may rest on earlier decisions that are not committed yet. Nothing is carried
+out here: each node does that once it has applied the records.
 
-Evidence of death, either is enough:
+On its ticks, the controller also acts by itself. It elects leaders, moves them back to the preferred replicas, finishes
+moves and removals, adds replicas and voters, and marks slow nodes.
 
-- gone: a majority of the voters, this node among them or not, says that the node's own port refuses its connects;
-- silent: this node has led for a session timeout, and has not heard the other for one. The controller before it needs
-  less: a majority had not heard it for an election timeout when it voted for another.
+It *fences* a node that it takes for dead, which ends the node's leaderships until it registers again. Either of these
+is enough:
 
-While nodes are busy, these times are longer by the allowance (`pauses`).
+- gone: a majority of the voters report that the node's port refuses connections, so its process has ended.
+- silent: this node has been the controller for a session timeout, and has not heard the other node for that long. For
+  the previous controller the wait is shorter by an election timeout, since a majority had not heard it for that long
+  when they elected a new one.
+
+While nodes keep pausing, as under overload, these times are longer by the *allowance* (`pauses`).
 """
 
 from __future__ import annotations

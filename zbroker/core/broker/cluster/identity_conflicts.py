@@ -1,8 +1,12 @@
-"""Tracks nodes with a duplicate name, nodes of other clusters, and wrong addresses.
+"""Tracks mistakes in how nodes are set up: two nodes with one name, nodes of other clusters, and wrong addresses.
 
-Tells a node when another has its name. Two nodes with one name are both alive if the rightful one is still heard long
-after the other's first handshake; a replaced machine or a late message does not look like that. `peer_connections`
-decides which of the two is the rightful one.
+They show in *handshakes*, the messages in which each node keeps telling the others its name, its disk and its address.
+`peer_connections` notices them, and decides which of two nodes with one name is the *rightful* one. This module
+remembers them for findings, since the operator would otherwise see only a node that never joins.
+
+A second node under a known name may also be a replaced machine, or a delayed message. So it counts as a duplicate only
+if the rightful node is still heard `DUPLICATE_AFTER_MS` after the other's first handshake. The duplicate is then told
+that its name is taken, so that it can stop with a clear error.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
-"""The controller's wait until a topic's replicas have applied a change of its settings.
+"""Delays the controller's answer to a changed topic or an erasure until the topic's replicas have applied it.
 
-A change is committed once a majority of the voters has it. But records are flushed and checked as each replica's own
-metadata say. So the answer waits for the replicas, and names those that are late. Never delays the change itself.
-The nodes that keep the topic's queues count as replicas, since they may have copies of its records.
+A change is committed once a majority of the voters has it. But each replica flushes, checks and serves records as its
+own metadata say. So right after `fsync: always` was confirmed, a late replica could still acknowledge unflushed
+records. The answer therefore waits for the replicas that are up, for `WAIT_MS` at most, and names those that are still
+late. The change itself is never delayed.
+
+If the topic has erasures, the nodes that keep its queues count as replicas, since they may have copies of its records.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.shared.topics import QUEUES_TOPIC
 
 WAIT_MS = 2000
-"""How long an answer waits for the replicas, besides the allowance."""
+"""How long an answer waits for the replicas. While nodes keep pausing, the usual extra time (`allowance`) is added."""
 
 OnApplied = Callable[[list[str]], None]
 """Is given the nodes that are not known to have applied the change."""

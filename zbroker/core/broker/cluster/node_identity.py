@@ -1,9 +1,13 @@
 """Checks that this node's disk is not rolled back and that no other node has its name.
 
-A rolled-back disk, such as a data folder restored from a copy, is detected by any node that knows a newer token of it.
+A disk is *rolled back* if it is an older copy, such as a data folder from a backup. It has forgotten votes and
+acknowledged records, so its node must not take part. To show that, a disk keeps getting new *tokens*, which the
+metadata log records too. Any node that knows a newer token than the disk has detects the rollback.
+
 Each peer checks against its own metadata log before it accepts this node's messages or counts its vote, and the
-controller checks against all that is committed. A peer's objection counts only when it is repeated: a single message
-may be stale or corrupt.
+controller checks against all that is committed. This module takes the peers' objections, and sets `error`, which stops
+the node. An objection counts only when it is repeated, since a single message may be stale or corrupt. An only voter
+goes on all the same, because no other node has the metadata (`missing_token`).
 """
 
 from __future__ import annotations

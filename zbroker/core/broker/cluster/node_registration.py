@@ -1,6 +1,12 @@
 """Registers this node's incarnation in the metadata, and renews its disk's token.
 
-Owns when the controller is asked, and with which token. `node_identity` checks the disk and the name.
+A node may lead and follow partitions only while the metadata show its incarnation as *up*. So it registers with the
+controller after each start, and again if the controller has *fenced* it, which means that it was taken for dead. When
+it stops, it deregisters.
+
+Each of these requests carries a new *token* of the disk, which the node saves first, and the metadata then record. In a
+cluster of several nodes, the token is also renewed regularly. So a data folder that was restored from an older copy has
+an outdated token, and is refused (`rollback_protection`, `node_identity`).
 
 ========== ============================================ ========== ===================================================
 state      on                                           next       effect

@@ -1,5 +1,9 @@
 """Decides the *allowance*: how much longer than usual this node waits before it takes another node for dead.
 
+On an overloaded or swapping machine, a process can stand still for seconds. With fixed timeouts, the nodes would take
+each other for dead again and again, and spend their time on elections. With timeouts that are always long, every real
+fail-over would be slow. So the timeouts grow only after such a stall has been seen: by `PAUSE_FACTOR` times its length.
+
 A *pause* is a time of more than an election timeout in which a node stood still or was not heard, and after which the
 same process went on. So a node that was killed and started again has not paused. Each node goes by the pauses that it
 sees itself. Nodes need not agree, since the safety of records never depends on a timeout.

@@ -1,8 +1,15 @@
-"""The links to the other nodes: each peer's incarnation and disk, and whether it knows this node's incarnation.
+"""Sends and receives the messages between this node and the other nodes, its *peers*, and knows which of them are
+alive.
 
-Owns the envelope of every message between nodes. A message is accepted only from the incarnation in the peer's
-handshake, and only if it is addressed to this incarnation and this cluster. Anything else is left over from an earlier
-process or another cluster, and is dropped and counted. Only handshakes are read here.
+Nodes introduce themselves by a *handshake*, a message with the sender's disk, address and versions. It is repeated for
+as long as they run, and also carries the sender's findings and measurements. Two nodes are *linked* once each knows the
+other's incarnation, and only then do they send each other the messages of replication and elections.
+
+ZeroMQ reconnects by itself, and may deliver a message long after it was sent. An acknowledgement from before a crash
+must not count for the restarted node, which may have lost those records. So every message has an *envelope* with the
+cluster and both incarnations. A message is accepted only from the incarnation in the peer's handshake, and only if it
+is addressed to this incarnation and this cluster. Anything else is dropped and counted. Handshakes are handled here,
+and the broker gets the other messages.
 
 A rolled-back disk, such as a data folder restored from a copy, has forgotten votes and records, so its node's messages
 are ignored. This node's metadata log shows the rollback (see `core.metadata.rollback_protection`), so no link opens
@@ -429,7 +436,7 @@ class PeerConnections:
                 self._send_handshake(node, peer)
 
     def handshake_all(self) -> None:
-        """This node belongs to a cluster now: everyone is told."""
+        """Sends every peer a handshake now, because something in it has changed."""
         if self.is_open:
             for node, peer in self.by_name.items():
                 self._send_handshake(node, peer)

@@ -1,1 +1,1 @@
-"""State that is kept in a partition's records, and the consumer groups on it."""
+"""The coordinators of groups, queues and transactions, whose state is kept in the records of internal topics."""

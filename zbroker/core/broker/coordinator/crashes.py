@@ -1,7 +1,10 @@
-"""Whether a coordinator's state may come from a disk image.
+"""Tells a coordinator whether its state may come from a disk image, and so may lack what clients have been told.
 
 A start from images of running machines looks exactly like a start after a power cut. zbroker's clients can tell the
 difference by what they have read and written. Kafka's clients cannot, so the coordinators distrust them after both.
+
+When all replicas of a partition have restarted, the controller skips at least `SKIPPED_MIN` leader epochs, while an
+ordinary election adds one. So a large gap between the last record's epoch and the present one shows such a restart.
 """
 
 from __future__ import annotations

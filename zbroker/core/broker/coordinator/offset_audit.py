@@ -1,8 +1,13 @@
 """Compares the groups' committed offsets with the logs, so that a log that has lost its end is noticed.
 
-An offset with a leader epoch proves that the log had a record of that epoch before the offset. A log can lose committed
-records only when its leader epoch changes, so the leader is asked whenever the topic's metadata change. An offset that
-was committed without an epoch gets the epoch from the leader's answer.
+If a log loses committed records, as after a disk failure, no replica may be left that knows of them. But a group's
+offset still does: an offset with a leader epoch proves that the log had a record of that epoch before the offset. So
+the group's coordinator sends the partition's leader a fetch of no bytes at that offset and epoch, as the consumer
+would.
+
+A log can lose committed records only when its leader epoch changes. So the leader is asked whenever the topic's
+metadata change, and when this node becomes the coordinator. An offset that was committed without an epoch gets the
+epoch from the leader's answer.
 
 Never moves an offset. A leader that answers `Diverged` reports the loss itself.
 """

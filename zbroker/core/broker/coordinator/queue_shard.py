@@ -1,7 +1,15 @@
-"""The queues of one partition of `__queues` on one node, and their coordinators while this node leads.
+"""Runs the queues of one partition of `__queues` on one node.
 
-Never decides anything about a job: a `QueueCoordinator` does. Owns what surrounds each decision: its time, its way into
-the log, its reads, and whether the leases' clock runs. That stands still while the node is frozen or cannot answer.
+Every replica of that partition builds the queues' state from its records. While this node leads the partition, each
+queue has a `QueueCoordinator`, which decides about its jobs and does no I/O. This module surrounds each of its steps.
+Before the step it sets the time and the limits. Afterwards it hands the records and answers to `ReplicatedState`, which
+answers once the records are committed, and sends the coordinator's reads to the leaders of the queue's topics.
+
+It also tells the coordinators when the node cannot commit or answer. The leases' clock then stands still, as it does
+while the node is frozen, so that workers do not lose their jobs through the node's fault.
+
+The retention floors that it reports are always those of committed state. A floor from a decision that is later lost
+could let retention delete a job that the next coordinator still needs.
 """
 
 from __future__ import annotations

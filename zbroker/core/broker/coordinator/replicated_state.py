@@ -1,8 +1,10 @@
-"""State that every replica of a partition makes of its records, and that the partition's leader decides on.
+"""Keeps a coordinator's state in the records of a partition, so that another replica can take over after a failure.
 
-Owns which records are applied, when decisions may be made on them, and when those may be answered. Knows nothing of
-what the records mean: a `StateMachine` does. Groups, queues and transactions live on it (`group_shard` and the like).
-Kafka's name for this is coordinator runtime.
+Every replica replays the committed records into a `StateMachine`, which knows what they mean. The partition's leader
+also makes decisions. It applies their records at once, so that the next decision sees them, appends them, and answers
+only once they are committed. If it loses the leadership, its state may have records that the log will never have, so it
+drops the state and replays the log. Groups, queues and transactions all work this way (`group_shard` and the like).
+Kafka calls this the coordinator runtime.
 
 ========= ======================================== ========= ==========================================================
 state     on                                       next      effect
@@ -24,7 +26,7 @@ An answer is given once all that was in the log when it was decided is committed
 its request, this node is confirmed as the leader first (`linearizable_reads`). So no answer comes from a node that was
 deposed before it was asked.
 
-A second state is a class of its own. Locks, for example, whose records have a lock's name as their key:
+To keep another kind of state, write a class like this one for locks, whose records have a lock's name as their key:
 
     class Locks:
         is_idle = True  # nothing is due by time

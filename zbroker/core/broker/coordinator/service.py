@@ -1,6 +1,11 @@
-"""What groups, queues and transactions share: each lives on a partition of an internal topic, whose leader decides.
+"""Finds the coordinator of a group, a queue or a transactional id. It is the base class of the three services.
 
-Owns the way from a name to its coordinator, the clients that wait for one, and the count of requests that are held.
+Each name hashes to one partition of an internal topic, and that partition's leader is its coordinator. A request for a
+name goes to that partition's shard if this node leads it, and is otherwise refused with the leader's name. A client
+that asks who the coordinator is waits here until there is one, since the topic is created only when it is first needed.
+
+Some requests, such as a heartbeat, wait for news for as long as their client likes. They are *parked*: they no longer
+count towards the node's limit of unanswered requests, which thousands of idle members would otherwise use up.
 """
 
 from __future__ import annotations

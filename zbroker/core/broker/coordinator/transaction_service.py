@@ -1,7 +1,13 @@
-"""Requests of transactions: takes each to the partition of `__transactions` that has its id.
+"""Routes requests about transactions on one node to the coordinator of their transactional id.
 
-Clients ask the coordinator themselves. A node's own questions go to it wherever it is, and are repeated until they are
-answered. Never decides about a transaction; a node without `__transactions` does not import the code that does.
+The id decides which partition of `__transactions` has its state, and that partition's leader coordinates it. Clients
+send their requests to that node themselves. This module checks them against the metadata, and passes them to the shard.
+
+Nodes have *questions* for a coordinator too. A leader asks whether a transaction is open before it appends its first
+batch, and asks for the outcome of transactions that stay open for long. Such a question goes to the coordinator
+wherever it is, and is repeated until it is answered or `GIVE_UP_MS` are over.
+
+A `TransactionCoordinator` makes all decisions. A node without `__transactions` does not import that code.
 """
 
 from __future__ import annotations

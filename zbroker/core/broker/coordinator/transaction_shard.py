@@ -1,7 +1,14 @@
-"""The transactional ids of one partition of `__transactions` on one node, and their requests while this node leads.
+"""Runs the transactional ids of one partition of `__transactions` on one node.
 
-Owns the requests that are held while markers are under way or commits are paused, and lets markers leave once their
-decision is committed. Never decides anything about a transaction: a `TransactionCoordinator` does.
+Every replica of that partition builds the ids' state from its records. While this node leads the partition, it is their
+coordinator: this module passes each request to a `TransactionCoordinator`, which decides, and hands the resulting
+records and answers to `ReplicatedState`, which appends the records and answers once they are committed.
+
+A transaction's markers are sent only once the decision to commit or abort is itself committed. Otherwise a new
+coordinator could decide differently, after some partitions had got their markers.
+
+A request is *held* for up to `HOLD_MS`, instead of being refused as busy, while the markers of its id's previous
+transaction are under way. So is a commit while a backup has paused commits to get a consistent cut.
 """
 
 from __future__ import annotations

@@ -1,9 +1,16 @@
-"""Room on this node's disk, and when there will be none at the present rate.
+"""Forecasts when this node's disk will be full, from the measurements of its free space in the last two hours.
 
-Owns the estimate. A rate counts only if the disk has kept filling, so a file that is copied once is no alarm. How far
-ahead the rate is believed goes by how long it has held: that of the last minute says something of the next ten minutes,
-and nothing of the next week. Growth that is not the node's own records may be an installation, and has to last longer.
-The node's disk monitor supplies the measurements.
+The finding `disk_filling` should warn of a flood in time, and must not raise false alarms. So the present measurement
+is compared with each earlier one, a *look*, and the soonest forecast counts that passes these tests:
+
+- The disk has kept filling since that look, and still does. So a file that is copied once is no alarm.
+- The forecast reaches only 10 or 20 times as far ahead as the rate has held. The last minute says something about the
+  next ten minutes, and nothing about the next week.
+- Growth that is mostly not the node's own records may be an installation. It counts only once it has lasted for
+  `OTHER_FILES_MS`, or if the disk would be full within `URGENT_MS`.
+
+For example, records have steadily taken 1 GB in the last 10 minutes. With 5 GB left, the disk is full in 50 minutes.
+With 50 GB left there is no forecast yet, since 500 minutes are more than 20 times 10.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
-"""A disk that does not answer, or takes nothing: noticed, and what a node that can write nothing does about it.
+"""Notices that this node's disk hangs or has no room for the metadata, and has other nodes lead meanwhile.
 
-A volume that stalls, or a network file system whose server is gone, fails nothing: requests begin and do not end. The
-node's heartbeats go on all the same, and others would wait for its acknowledgements for ever. So they would where its
-metadata log is refused room: it hears of no new topic and of no new leader, itself among them. Owns the evidence, and
-this node's report to the controller, which chooses the new leaders.
+A volume that stalls, or a network file system whose server is gone, gives no error: requests begin and never end. The
+node's heartbeats go on, so it is not taken for dead, and producers would wait for its acknowledgements for ever. The
+same happens if there is no room for the node's metadata log: the node then learns of no new topic and no new leader,
+even if it is that leader itself. In both cases the node reports itself to the controller, which treats it as down and
+chooses other leaders.
 
 ======= ============================================== ======= =========================================================
 a disk  on                                             next    effect
@@ -15,8 +16,8 @@ stalls  every second                                   stalls  the controller he
 stalls  a write ends, and the metadata have room       answers the node registers again, and catches up
 ======= ============================================== ======= =========================================================
 
-None of it takes a write of this node's own: the controller and a majority of the voters keep what is decided. Where all
-disks stall, nothing can be decided, and everything goes on as it was once they answer.
+None of this needs a write on this node, since the controller and a majority of the voters store the decision. If all
+disks stall, nothing can be decided, and everything goes on as before once they answer.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Keeps what bridges have last reported of their drops. Times are monotonic ms.
+"""Keeps what bridges have last reported about the messages that they have dropped, for the finding `bridge_dropping`.
+
+A bridge drops a message that it cannot deliver, or makes a ZeroMQ publisher drop some if it does not keep up. No topic
+shows such a loss, so the bridge's own report is the only evidence. Times are monotonic ms.
 
 A bridge repeats its totals to every node, so a node that was down, or has restarted, learns them too.
 """

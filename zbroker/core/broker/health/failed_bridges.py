@@ -1,4 +1,9 @@
-"""Keeps which bridges and views have failed, as their processes report it. Times are monotonic ms."""
+"""Keeps which bridges and views have failed, as their processes report it, for the findings about them.
+
+One process may run several bridges or views, and goes on if one of them fails. So the failure does not show as a
+service that has ended. The process repeats its report while the failure lasts. A failure is forgotten when it is
+reported without a cause, or has not been repeated for `UNHEARD_MS`. Times are monotonic ms.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,10 @@
 """Decides from their reports which pipelines and bridges do not do their job. Times are monotonic ms.
 
+A *part* is a pipeline of a stream app, or a bridge. It sets a record aside if the record is *malformed*, which means
+that it does not fit a type or a sink, or if a function has *raised* an exception for it. So a part can keep running
+while all of its records fail. A few bad records are normal, though, and one faulty sender is not the part's fault. This
+module tells these cases apart for the findings `app_failing` and `bridge_failing`.
+
 Workers and bridges report to every node, so each node has the whole count, and none has to hand it on.
 
 ====================================== ===============================================================
@@ -10,10 +15,12 @@ its functions keep raising             its records are retried: the next excepti
 all records of one key are malformed   no worker names such a key any more
 ====================================== ===============================================================
 
-If the records are malformed, and at most half of the keys send such records, the first two are only the third.
+A failure of the third kind names the key, and is only a warning. If the failed records are malformed, and at most half
+of the keys send such records, then a failure of the first two kinds is reported as one of the third.
 
-All end when another program starts, when the reports end, and after a day without a failure. Only a bridge's
-key outlasts its reports, until a retry: its records stay set aside, and a restarted bridge does not know of them.
+Every failure also ends when a changed program starts, when the part's reports end, and after a day without a failed
+record. The exception is a key that a bridge has named. It outlasts the bridge's reports, until a retry or for a day,
+because its records stay set aside, and a restarted bridge does not know of them.
 """
 
 from __future__ import annotations
@@ -29,15 +36,16 @@ from zbroker.protocol.messages import KeyOutcomes, PartOutcomes, ReportOutcomes
 from zbroker.protocol.recent_keys import RecentKeys
 
 FAILED_MIN = 5
-"""Fewer records are only a few, whatever their share."""
+"""At least so many records must have failed before a part counts as failing mostly."""
 RECORDS_MIN = 2 * FAILED_MIN - 1
 """A share is that of at least so many of the latest records, if there were as many."""
 BEGIN_MS = 10_000
 END_MS = 30_000
 """For how long the share is measured that begins a failure, and the share that ends it."""
 RAISED_MIN = 3
+"""After so many exceptions, a part whose input has a type counts as one that keeps raising."""
 UNTYPED_RAISED_MIN = 10
-"""Without a type, a malformed record reaches the function, and looks like the program's mistake."""
+"""The number for a part without a type. There, a malformed record reaches the function, and looks like its mistake."""
 QUIET_MS = 24 * 3_600_000
 RETRY_GAP_MS = 3000
 """Closer reports are of one retry, whose last records must not erase the failures of its first."""

@@ -1,4 +1,13 @@
-"""Times the flushes of a node's logs, so that a slow disk looks different from a busy disk or a busy processor."""
+"""Times the flushes of a node's logs, as the samples by which the controller finds a node with a slow disk.
+
+Such a node loses its leaderships, so a disk that is merely busy, or a busy processor, must not look slow. Three rules
+see to that:
+
+- A sample is the quickest flush since the last sample, which has waited least for other requests.
+- The clock advances only with the node's ticks, by `TICK_MS` at most, so a delay of the node itself adds little.
+- A disk that has written much is not slow, however long its large flushes take. A sample is at most the time that the
+  node has needed, on average, to write `FLUSH_BYTES`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""Decides from the reports of their workers which apps drop late records. Times are monotonic ms."""
+"""Decides which stream apps have the finding `app_drops_late`, and for how long. Times are monotonic ms.
+
+An app's workers report with their offset commits that they have dropped late records, so only the coordinator of the
+app's group hears of it. The nodes pass these reports on in their *handshakes*, the messages that they exchange every
+few seconds. So the finding survives a change of the coordinator.
+
+The finding should end once the cause is gone, but must not come and go if a device uploads late records once an hour.
+So it lasts for twice the longest gap between the app's last `DROPS` drops, but between `QUIET_MIN_MS` and `GAP_MAX_MS`.
+With fewer drops it lasts for `GAP_MAX_MS`. For example, after drops at 10:00, 10:20 and 10:30, it ends at 11:10.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Measures how much of the limits that all users share is in use, for `limit_used_up` and `loads_filling`."""
+"""Measures how much of the limits that all users share is in use, for `limit_used_up` and `loads_filling`.
+
+These limits are those on queues, partitions, groups, members and transactional ids. Once one is reached, nobody can
+create more, so the findings warn earlier, and name the user who has most. The last part of each limit is reserved for
+administrators, and the remainder is the *users' share*.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Keeps what outboxes have reported of their clocks, for the finding `outbox_clock_differs`. Times are monotonic ms."""
+"""Remembers the devices whose clocks differ from this node's, for the finding `outbox_clock_differs`.
+
+A device with an outbox gives its records timestamps by its own clock, so a wrong clock puts them into wrong periods and
+windows. The outbox compares its clock with the node's, and reports its *lead*: by how many ms it is ahead, or behind if
+negative. A report counts for `REMEMBERED_MS`. Times are monotonic ms.
+"""
 
 from __future__ import annotations
 

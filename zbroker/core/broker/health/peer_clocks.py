@@ -1,4 +1,9 @@
-"""Compares the other nodes' wall clocks with this node's, for the finding `clocks_differ`. Times are in ms."""
+"""Compares the other nodes' wall clocks with this node's, for the finding `clocks_differ`. Times are in ms.
+
+Every node sends its wall time in its *handshakes*, the messages that nodes exchange every few seconds. A sample is that
+time minus this node's monotonic time, so it stays valid if this node's clock is set. A delayed handshake makes its
+sender's clock seem behind, so the result is only a lower bound of how far a peer is ahead.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +11,9 @@ from collections import deque
 from collections.abc import Container
 
 SAMPLES = 2
-"""A node that is paused after it has read its own clock gets wrong samples, which all have that time."""
+"""The lowest of so many samples, taken at different times, counts. If this node is paused after it has read its own
+clock, the handshakes that it then handles make their senders seem ahead. They all have the same `now`, and so give only
+one sample."""
 
 
 class PeerClocks:

@@ -1,7 +1,11 @@
-"""Decides what a node saves of what clients have reported or done, and what it takes over at its next start.
+"""Decides which evidence for findings a node saves, and takes it over again at the node's next start.
 
-These findings are about what has happened, and a program that restarts together with its node cannot report that again.
-Never touches a file: `zbroker.node.disk.reports_file` does.
+Some findings are about the past: an app has dropped records, a bridge has set some aside, or a client has sent records
+that do not fit a schema. The node knows that only from reports and counts in its memory. If the machine reboots, the
+program restarts too and cannot report it again, so the finding would vanish although nothing was solved.
+
+Times are saved as ages, since the monotonic clock begins anew. This module touches no file:
+`zbroker.node.disk.reports_file` writes `ReportSaver.saved`.
 """
 
 from __future__ import annotations

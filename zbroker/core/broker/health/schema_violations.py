@@ -1,4 +1,8 @@
-"""Counts the records that did not fit their topic's schema at this node, for the finding `schema_violations`."""
+"""Counts the records that did not fit their topic's schema at this node, for the finding `schema_violations`.
+
+Such a record is called a *misfit* here. The counts are kept for each writer, with the key and the cause of a recent
+misfit, so that the operator can find the faulty device. They are only in memory, apart from what `to_save` returns.
+"""
 
 from __future__ import annotations
 

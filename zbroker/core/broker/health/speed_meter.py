@@ -1,7 +1,18 @@
-"""Measures this node's link and disk, for the `Speeds` in its handshakes. Never judges them: `slow_nodes` does.
+"""Measures how fast this node's network link and disk are, so that the controller can keep a slow node from leading.
 
-A *probe* is an empty message, followed at once by `PROBE_BYTES`. The receiver reports the time between the two, which
-includes no wait in a queue before them. A busy receiver finds both messages together, so its link does not look slow.
+A node with a bad cable or a worn SD card still answers heartbeats, but slows down every partition that it leads. So
+each node takes samples every `INTERVAL_MS`, and puts the latest few into `Speeds`. These go out with the *handshakes*
+that it keeps sending to all other nodes. The controller compares them in `slow_nodes`; nothing is judged here. There
+are three kinds of samples:
+
+- How long a flush of the disk has taken (`FlushTimer`).
+- How long a *probe* has taken to or from another machine. A probe is an empty message, followed at once by one of
+  `PROBE_BYTES`. The receiver reports the time between the two, which includes no wait in a queue before them. A busy
+  receiver finds both messages together, so its link does not look slow. The peers are probed in turn.
+- How much traffic the machine's busiest network interface has carried. A probe gets only a share of a busy link, and
+  this shows that such a link is fast all the same.
+
+Probes need at least three machines: between two, nobody could tell whose link is the slow one.
 """
 
 from __future__ import annotations
@@ -19,6 +30,7 @@ from zbroker.shared.placement.machines import LOCALHOST, plain_host
 INTERVAL_MS = 3000
 """How often the disk is sampled, and one peer is probed."""
 PROBE_LOST_MS = 20_000
+"""After this time without a reply, a probe counts as lost. It is also the longest that a peer is left alone."""
 PROBE_PAUSE_FACTOR = 10
 """A peer is left alone for so many times its last probe's duration, so that probes never fill a slow link."""
 

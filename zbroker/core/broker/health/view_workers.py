@@ -1,7 +1,11 @@
-"""Finds the views that have no worker, from their view notes and their workers' reports.
+"""Finds the views whose worker has died or hangs, so that nobody takes their outdated rows for current ones.
 
-Each node with a replica of a view's group counts the silence, so that a new coordinator knows it at once. It counts its
-own seconds of work, so that a node which was frozen or has just started blames nobody.
+A view's note says whether its worker should be `running`, or was `stopped` on purpose. A running worker also reports to
+the nodes every ten seconds. A view is *missing* if its note says `running`, and no report has come for `SILENT_S`.
+
+Each node with a replica of the view's group counts this silence, so that a new coordinator knows it at once. It counts
+only the seconds in which it has run and could be reached, so that a node which was frozen or has just started blames no
+worker.
 """
 
 from __future__ import annotations

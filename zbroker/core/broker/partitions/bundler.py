@@ -2,7 +2,7 @@
 
 With a topic for each device, every record would cost a message to each follower, and a reply. Within `with bundler:`,
 small appends and their replies are held, and sent together at the end of the block. The appends on one lane keep their
-order, and so do the replies. A message that has no company is sent as it is.
+order, and so do the replies. A single held message is sent as it is, without a `Bundle` around it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""When a node's logs remove records by their topics' settings: by retention, and by compaction.
+"""Decides when a node's logs remove records by retention and by compaction, so that outdated settings remove nothing.
 
-A node may apply the metadata late, so its settings may no longer hold. It therefore first notes what they would remove,
-and then asks the controller how far the metadata are committed. Once it has applied them, it removes what the settings
-still allow, but no more than it had noted. A record that was committed after the question is never removed.
+Suppose that an operator raises a topic's retention, and this node applies the metadata late. By its old settings it
+would delete records that should stay. So a removal has three steps. The node first notes what its settings would
+remove. It then asks the controller how far the metadata are committed, and waits until it has applied them. Finally it
+removes what the settings still allow, but no more than it had noted. So it never removes a record that was committed
+after the question.
 
 A disk must not stay full for want of that answer. So a full log does not wait while there is no controller. And no log
 waits while the metadata log is full, because the node needs the room to apply any answer.

@@ -4,6 +4,9 @@ Once less than that is free, a topic may grow by as much as is still free. A flo
 writer goes on. Growth counts from the moment when the sharing began, over all of a topic's replicas on this node. It is
 the net growth on disk, so deleting and packing give a share back. The last bytes are for the cluster's own topics.
 
+For example, a disk of 100 GB is shared once 5 GB are free. A topic that floods it is refused when it has grown by about
+2.5 GB, since only that much is then left. A sensor's topic that has grown by 1 MB goes on.
+
 Only decides: it deletes nothing, reads no clock, and does not measure the disk.
 """
 

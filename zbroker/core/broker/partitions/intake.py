@@ -1,8 +1,10 @@
-"""The batches that one partition takes in one turn of the node's loop.
+"""Collects the batches that producers send to one partition in one turn of the node's loop, and appends them together.
 
-Each is stamped as it comes, and all are appended in one step. So they share one write, one message to each follower,
-one commit, and one entry in the purgatory. An intake ends within the call that began it: nothing else happens to its
-partition meanwhile.
+With many small batches, the work for each append would cost more than their records. So each batch is stamped as it
+comes, and all share one write, one message to each follower, one commit, and one entry in the purgatory.
+
+The stamps have the offsets that the batches are going to get, so nothing else may append to the partition while an
+intake has batches. An intake therefore ends within the call that began it.
 """
 
 from __future__ import annotations
@@ -15,7 +17,8 @@ from zbroker.protocol.batch import APPEND_TIME, BatchHeader, Buffer
 from zbroker.protocol.messages import Acks, ProduceReply
 
 INTAKE_MAX = 64 << 10
-"""Bytes that are appended without regard to the turn's end: the disk and the followers work while more is checked."""
+"""Once so many bytes have come, they are appended before the turn ends, so that the disk and the followers can
+begin."""
 
 
 class Intake:

@@ -1,6 +1,14 @@
-"""Asks the controller for changes of the partitions that are led here: of their ISR, or for another leader.
+"""Asks the controller to change the ISR of the partitions that this node leads, or to give them another leader.
 
-Owns which of these requests are not answered yet. Never decides which replicas are in sync: a `Leader` does.
+A `Leader` sees which followers keep up, but may not change the ISR by itself: the controller elects leaders from the
+ISR in the metadata, so that has to be right. There are three requests:
+
+- A new ISR, when a follower has fallen behind or has caught up.
+- The present ISR again, as a *confirmation*. It tells the controller that the leader is alive with this ISR, and that
+  members which have restarted have caught up. An election after a crash then needs to wait for fewer replicas.
+- Another leader, when this node's replica has *resigned*, for example because its log is damaged.
+
+This module remembers which requests are unanswered, so that it does not send them again with every tick.
 """
 
 from __future__ import annotations

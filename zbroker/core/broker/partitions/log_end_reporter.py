@@ -1,8 +1,10 @@
-"""Reports the log ends of leaderless partitions to the controller.
+"""Reports to the controller where this node's logs end, for the partitions that have no leader.
+
+After a crash of all in-sync replicas, any of them may have lost records. The controller then elects the one with the
+best log (`unclean_recovery`, `log_comparison`), and needs each log's end offset and last leader epoch for that.
 
 A log is reported once it is open and its replica knows that there is no leader, so that nothing is appended any more.
-Each incarnation repeats the report until the metadata have it. `unclean_recovery` and `log_comparison` decide
-what follows.
+The report is repeated until the metadata have it, and is made again after each restart of the node.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ from zbroker.core.metadata.quorum import MetadataQuorum
 from zbroker.protocol.peer_messages import LogCondition, LogEnd, ReportLogEnds
 
 LOGS_MAX = 1000
-"""Logs that one message speaks of."""
+"""The most logs in one message. The others follow in the next."""
 
 
 class LogEndReporter:

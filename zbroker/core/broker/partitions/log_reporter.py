@@ -1,6 +1,7 @@
-"""Tells the node's log what became of one partition's records: found damaged, cut off, deleted, compacted, not taken.
+"""Writes events about one partition's records to the node's log for operators: damage, failed writes and deletions.
 
-Owns how often that is said. Deletions and compactions of a minute are told together.
+A full disk refuses every batch, and a busy topic deletes segments all the time, which would flood that log. So each
+kind of failure is reported once in `REPORT_MS` at most, and the deletions and compactions of that time are summed up.
 """
 
 from __future__ import annotations

@@ -1,5 +1,8 @@
 """Chooses which of a node's logs packs a segment next. One segment is packed at a time, and the logs take turns.
 
+Packing saves disk space, but costs processor time and reads that the node's clients need more. So it usually runs in
+the background, and yields the processor.
+
 Packing is urgent for a log that is being copied or restored and waits for it, and for a log whose disk is nearly full.
 Such a log goes first, and its packed files replace the plain ones without the usual delay. Meanwhile the encoder does
 not yield the processor. Packing removes no record, so unlike retention it never waits for the controller.

@@ -1,7 +1,8 @@
-"""Pushes what is committed of one partition to its subscribers.
+"""Pushes one partition's newly committed batches to its subscribers, so that they get them without a fetch.
 
-A transaction's batches are never pushed, nor any beyond the last stable offset. A beacon goes out instead, and
-subscribers fetch.
+Whether a transaction's records may be read is known only from its marker, and only a read of the log hides aborted
+ones. So a transaction's batches are never pushed, nor any batch beyond the last stable offset. If that leaves nothing,
+a beacon goes out instead, and subscribers fetch what they lack.
 """
 
 from __future__ import annotations

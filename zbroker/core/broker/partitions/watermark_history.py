@@ -1,8 +1,12 @@
-"""Where a partition's committed records ended some time ago.
+"""Remembers where a partition's committed records ended at earlier moments.
 
-A consumer that begins at the latest record means the end of the log when its first `poll` began, and can ask for it
-only later. So each replica notes when its high watermark moved; with transactions, its last stable offset. Owns these
-marks: all of the last moments, and ever fewer of what is long ago. Never reads a clock.
+A consumer that begins at the latest record means the end of the log at the moment when its first `poll` began. But it
+can ask the leader only later, once it has connected and joined its group, and would miss the records in between. So it
+asks where the log ended that long ago. For this, each replica stores a *mark*, a time and an offset, whenever its high
+watermark moves; with transactions, whenever its last stable offset does.
+
+All recent marks are kept, and older ones are thinned out, so that the memory stays small. The marks are in memory only,
+and their offsets increase. Callers pass the time in.
 
 =========================================== ==============================================================
 the moment that is asked for                the answer

@@ -3,6 +3,10 @@
 The transport says which public key has sent a message. The key's user is looked up for every message, in the committed
 metadata, so that a change holds for open connections too.
 
+Each type of request needs one of the rights in the table below. To *narrow* a request is to take the topics out of it
+that its user may not read. A *screen* is a function through which the response passes when it is sent. It checks the
+rights again, since they may have changed while the request waited, and removes what the user may not see.
+
 ============== ==================================================== ==================================================
 a request's    before its handler                                   when it is answered
 ============== ==================================================== ==================================================

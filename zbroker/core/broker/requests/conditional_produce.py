@@ -1,9 +1,14 @@
-"""`produce_if`: appends a batch only if the log ends where its producer has read up to.
+"""Carries out `produce_if`, which appends a batch only if the log still ends where its producer has read up to.
+
+This is the compare-and-set on which tables and locks are built: of two clients that have read the same value, only the
+first can write. The other gets `conflict`, reads on, and tries again.
 
 With `by_key`, records of other keys may have followed, as far as the leader's `RecentKeys` know.
 
-With a *log version*, the producer need not ask first whether the log still has what it has read. Under one version,
-a log only grows at its end. No version ever returns, not even from an old disk image, so a refusal stays true.
+A *log version* is made of the leader's incarnation, its leader epoch and the log's start offset. Under one version, a
+log only grows at its end. So a producer that sends the version need not ask first whether the log still has what it has
+read: the write is refused if the version has changed. No version ever returns, not even from an old disk image, so such
+a refusal stays true.
 
 `conflict` is final for every attempt of a write, also for one that is still on its way. So it is answered only once the
 records that contradict the request are committed, and only by a leader that is confirmed and has `min_insync` replicas

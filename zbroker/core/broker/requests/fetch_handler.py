@@ -1,8 +1,14 @@
-"""What reads a partition: fetches, offsets by their meaning or by time, and figures for people.
+"""Carries out the requests that read a partition at its leader: fetches, lookups of offsets, and statistics.
 
-These are operations of a partition's leader, whichever protocol the request came by. Nothing at or above the high
-watermark is served, nor anything for a position whose record was replaced. A committed reader ends at the last stable
-offset, and that is what every reply calls `high_watermark`.
+Nothing at or above the high watermark is served, since such records may still be lost. A reader with the isolation
+`committed` ends at the last stable offset, and that is what the replies to fetches and lookups call `high_watermark`.
+
+A reader sends the leader epoch of the last record that it has read. If the log no longer has a record of that epoch
+there, it has lost records that the reader has seen. The fetch is then refused with `Diverged`, so that the reader does
+not silently continue in another history.
+
+A deposed leader may not know that it is deposed. So an answer that says where the log ends, or that an offset does not
+exist, waits until this node's leadership is confirmed (`respond_as_leader`).
 """
 
 from __future__ import annotations

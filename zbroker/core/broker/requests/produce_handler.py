@@ -1,7 +1,12 @@
-"""What changes a partition's records: producing, restoring a backup, deleting.
+"""Carries out the requests that change a partition's records at its leader: produce, restore from a backup, and delete.
 
-These are operations of a partition's leader, whichever protocol the request came by. Each answers through `respond`,
-now or later, or raises the error to answer with. Those that return a `Job` do so in its steps.
+`produce` refuses a batch if there is no room for it, if too few replicas are in sync, or if it is invalid or out of
+sequence. Otherwise it adds the batch to an `Intake`, which appends all batches of one turn together. A producer repeats
+a batch whose answer was lost. If the log has that batch already, the producer gets its original offsets, even if the
+topic's settings or its share of the disk would refuse the batch by now.
+
+Each function answers now or later, or raises the error to answer with. One that returns a `Job` is an iterator, which
+works in small steps and yields the cost of each, so that a large request does not hold up the node.
 """
 
 from __future__ import annotations
@@ -103,7 +108,7 @@ def produce(
 def _is_next_in_sequence(
     intake: Intake, header: BatchHeader, acks: Acks, deadline: int, to: RequestContext, any_sequence: bool
 ) -> bool:
-    """Whether an idempotent batch is to be appended. If not, its answer is seen to."""
+    """Returns whether to append an idempotent batch. A duplicate or a batch out of sequence is answered from here."""
     if acks != "all":
         raise InvalidRequest(f"an idempotent batch (producer_id {header.producer_id}) needs acks all, not {acks}")
     partition = intake.partition
@@ -155,6 +160,7 @@ def check_room(partition: Partition, size: int) -> None:
 
 
 def is_in_log(partition: Partition, batch: Frame) -> bool:
+    """Returns whether an intact batch is the repetition of one that the log has."""
     header = read_header(batch)
     return partition.log.producers.contains(header) and payload_intact(batch, 0, header)
 

@@ -1,6 +1,12 @@
-"""Clients' requests to declare and to delete queues, on their way to the controller, and to list Celery's.
+"""Handles clients' requests to declare or delete a queue, and to list the queues of Celery's tasks.
 
-Each is first decided here, on metadata that are as new as the request. So the rights go by what the queue is now.
+The controller decides changes, but the node that a client asks checks the user's rights, and these depend on the
+queue's present topics and settings. So the node first brings its metadata up to date. It then checks the rights, and
+tries the controller's decision on its own metadata. A declaration that changes nothing, as when a worker starts again,
+is answered without a further request to the controller.
+
+A queue with `start=latest` begins at the ends of its topics. Its declaration is answered only once the coordinator has
+stored these ends, since a record that is sent before then would not become a job.
 """
 
 from __future__ import annotations

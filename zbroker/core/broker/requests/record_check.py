@@ -1,4 +1,12 @@
-"""The leader's check that readers can decode a produced batch. Restores and replication take what is stored."""
+"""Checks that readers can decode a batch's records, before the leader appends it.
+
+A valid CRC only shows that a batch has arrived as it was sent. If a hand-written client encodes its records wrongly,
+every consumer of the partition would fail at that batch. zbroker's own clients are trusted to encode correctly in
+ordinary writes. Restores and replication take what is stored, without this check.
+
+Decoding takes time on the node's loop. So a usual small batch passes by a quick test, and a large one is decoded in
+steps: a `Job` here is an iterator that yields the cost of each step.
+"""
 
 from __future__ import annotations
 

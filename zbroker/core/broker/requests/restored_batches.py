@@ -1,8 +1,10 @@
-"""Batches out of a backup: checked as they were saved, and stamped again for the log that takes them.
+"""Checks the batches that a restore sends from a backup, and stamps them for the log that takes them. Pure.
 
-Owns what of a saved batch stays: its offsets, times, records and compression. What goes is of the other cluster: the
-leader epoch and the run time. The producer stays only as a restored writer: a producer that survives the restore begins
-at sequence 0 again, and its records would be taken for duplicates. Pure.
+A saved batch keeps its offsets, times, records and compression. Its leader epoch and its run time belong to the cluster
+from which it was saved, and are replaced, so retention counts from the restore.
+
+Its producer id is marked as that of a *restored writer*, which the check for duplicates ignores. A producer that
+survives the restore begins at sequence 0 again, and its new records would otherwise be taken for duplicates.
 """
 
 from __future__ import annotations

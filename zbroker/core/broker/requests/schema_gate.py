@@ -1,7 +1,11 @@
-"""The leader's check of batches against their topic's schema.
+"""Checks the values in a produced batch against the topic's JSON Schema, before the leader appends the batch.
 
-A small batch whose values all fit passes at once. Any other batch is checked in steps, and only those steps refuse a
-batch or count its misfits.
+A record that does not fit is called a *misfit* here. Misfits are counted for the finding `schema_violations`. If the
+schema's mode is `refuse`, the whole batch is refused too, with the indexes of its misfits.
+
+The check runs on the node's loop, and can take long. A small batch whose values all fit passes at once. Any other batch
+is checked by a `Job`, an iterator that works in small steps and yields the cost of each. Only that path refuses a batch
+or counts its misfits. The repetition of a batch that is stored already is neither refused nor counted.
 """
 
 from __future__ import annotations

@@ -1,8 +1,13 @@
 """Ends the transactions in this node's partitions and groups that no coordinator is going to end.
 
-There are such only after `accept-loss` has lost a marker, or a coordinator's record. Neither a log nor a group knows a
-transactional id, so every coordinator is asked by producer id, about whatever has stayed open from one sweep to the
-next. A recorded decision is taken. A transaction is aborted only if all of them have answered and none knows it.
+An open transaction holds back all readers of its partition until its marker comes. The marker, or the coordinator's
+record of the transaction, can be lost when an operator gives up a disk (`accept-loss`). The transaction would then stay
+open for ever.
+
+So every `SWEEP_MS` the node lists the open transactions where it leads. It asks about those that were already open in
+the previous sweep. Neither a log nor a group knows a transactional id, so it asks every coordinator, by producer id. If
+one has recorded a decision, that marker is written. If one still has the transaction open, nothing happens. A
+transaction is aborted only if all coordinators have answered, and none knows it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""A leader's part in transactions: their batches, the markers that end them, and who has one open.
+"""Appends the batches and the markers of transactions at a partition's leader.
 
-A batch that came late, behind its transaction's marker, would open a transaction that nobody ends. So a first batch is
-appended only if the coordinator says that its transaction is open, and no marker of that one has come since.
+A delayed batch may arrive after its transaction's marker. If it were appended, it would open a transaction that nobody
+ends, and readers would wait behind it for ever. So a transaction's first batch in a partition is held until the
+coordinator has said that the transaction is open. It is appended only if no marker of that transaction has come
+meanwhile. Further batches are appended at once while the transaction is open here.
 
 The log flushes these batches and markers as it writes them. So what is committed is on the disk of every in-sync
 replica, whatever `fsync` says.

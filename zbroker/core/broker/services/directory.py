@@ -1,8 +1,13 @@
-"""What a node knows of the services of all nodes, and as the controller, which node runs each `one_of` service.
+"""Tracks which services run on which nodes, and as the controller, chooses the node for each `one_of` service.
 
-The metadata have only the names of stopped services. Each node sends a `ServiceReport` to all others, so a new
-controller knows what runs where, and leaves it there. The controller sends each node a `ServiceGrant`, which renews its
-`Lease`. A service that moves is granted to its new node once the old node has reported its end, or is taken for dead.
+Services are declared in the nodes' configuration files, and the metadata have only the names of those that an operator
+has stopped. So each node sends all others a `ServiceReport`: the services in its files, and those that it *holds*,
+which means that it runs, starts or still stops them. A new controller thus knows what runs where, and leaves it there.
+Every node also derives the findings about services from the reports.
+
+The controller keeps sending each node a `ServiceGrant`, the list of the `one_of` services that it should run. A node
+whose grants cease ends these services by itself (`Lease`). A service that moves is granted to its new node only once
+the old node has reported its end, or is taken for dead.
 
 A cluster without services sends neither message. Never starts a process: a `ServiceHost` does.
 """

@@ -1,8 +1,16 @@
-"""What the controller's grants allow one node to do. Times are monotonic ms.
+"""Decides for how long this node may run the `one_of` services that the controller has given it. Times are monotonic
+ms.
+
+Such a service should run on only one node. The controller repeatedly sends each node a *grant*, the list of its
+services. If it takes a node for dead, it moves these to another node. The first node may only be cut off, so its
+*lease* on the services ends by itself `LEASE_MS` after the last grant that it can trust.
 
 A grant does not show its age. It may have waited in a socket while the node was frozen or cut off, or come from a
-controller that has been replaced. So the node regularly has a majority confirm the controller. A grant that arrives
-after the answer is newer than the question, and only such a grant lets the node start a process.
+controller that has been replaced. So the node regularly asks the controller to have a majority *confirm* it. A grant
+that arrives after the answer is newer than the question. It is *fresh* if the question is at most `FRESH_MS` old, and
+only a fresh grant lets the node start a process.
+
+The *allowance* is the extra time that nodes wait for each other while some of them keep pausing, as under overload.
 """
 
 from __future__ import annotations
@@ -10,7 +18,8 @@ from __future__ import annotations
 from collections.abc import Collection
 
 LEASE_MS = 10_000
-"""How long a grant holds, besides the allowance. It ends a second copy; it does not prevent one."""
+"""How long a grant lets services run, besides the allowance. A service may move sooner, so this limits for how long two
+copies can run; it does not rule them out."""
 FRESH_MS = 2000
 """How long a confirmation counts. The services of a silent node move later than this.
 

@@ -1,8 +1,11 @@
-"""The controller's decisions about topics whose number of replicas follows the cluster.
+"""Raises and lowers the number of replicas of the topics that *follow the cluster*, as nodes join and are removed.
 
-These are the internal topics, and the topics whose `replicas` nobody has set. They get further replicas as nodes join,
-and lose replicas only when an operator removes a node: a node that is down keeps its replicas. Every function is pure,
-as in `topic_lifecycle`.
+These are the internal topics, and the topics whose `replicas` nobody has set. Without this, a topic that was created
+while the cluster had one node would keep its single copy after the cluster has grown. Such topics get further replicas
+as nodes join, up to `DEFAULT_REPLICAS`. A user's topic waits if its copies would fill a disk. They lose replicas only
+when an operator removes a node: a node that is down keeps its replicas.
+
+Every function is pure. The decisions take the metadata, and return the records to append to the metadata log.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
-"""Decides whether the nodes take a topic's `max_batch`. A node's `limits:` bound the frames of its clients.
+"""Refuses a topic's `max_batch` if some node could not receive batches of that size.
 
-The limits come from the nodes' handshakes, and are not stored. So a node that the controller has not heard refuses
-nothing, and the finding `frame_too_small` names that node when it returns.
+A batch travels in one ZeroMQ frame, and each node's file limits the size of frames (`limits: frame`). With a larger
+`max_batch`, large records would work or fail depending on which node leads their partition.
+
+The limits come from the handshakes that the nodes send each other, and are not stored. So the controller cannot check a
+node that it has not heard. The finding `frame_too_small` names that node when it returns.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 An erasure stays in its topic's metadata for good, so their size is limited, for each topic and for the cluster. A
 repeated request changes nothing, since an erasure is recognized by its id or its name. The replicas remove the records
 later, when they apply the metadata. Every function is pure.
+
+An erasure's *ends* are an offset and a leader epoch for each partition: it reaches only records below them, so a key
+can be written again afterwards. Its *name* (`once`) is optional, and lets a script repeat an erasure without erasing
+newer records.
 """
 
 from __future__ import annotations
@@ -85,6 +89,7 @@ def _find(state: ClusterState, request: EraseRecords | CompactTopic) -> TopicSta
 
 
 def _add(state: ClusterState, topic: TopicState, erasures: Sequence[Erasure], *, share: float) -> list[MetadataRecord]:
+    """Returns the records of the erasures that the topic lacks. They may fill the limits to the fraction `share`."""
     by_id = {each.id: each for each in topic.erasures}
     new = []
     for erasure in erasures:

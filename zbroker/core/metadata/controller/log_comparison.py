@@ -1,20 +1,37 @@
 """Elects a partition's leader by comparing logs, when all in-sync replicas that are up have restarted.
 
-A disk can lose writes that it has confirmed. So after a restart, being in the ISR does not prove that a log is whole. A
-replica that has restarted is *unverified* until it has caught up with a leader, and `partition_leaders` does not choose
-it. If no verified replica is up, the partition has no leader, its replicas report their log ends (`unclean_recovery`),
-and this module elects the longest log of the highest epoch. Every function is pure.
+This happens after a power cut of all nodes, for example. A disk can lose writes that it has confirmed, so after a
+restart, being in the ISR does not prove that a log is whole. A leader with a shortened log would make the other
+replicas truncate committed records. So a replica that has restarted is *unverified* until it has caught up with a
+leader, and `partition_leaders` does not choose it. If no verified replica is up, the partition has no leader. Its
+replicas then *report* the offset and the leader epoch at which their logs end, and the metadata store these reports.
 
-The *holders* are the members of the ISR and the ELR. Each of them has acknowledged every committed record, so of two
-holders at least one still has them all, unless two disks have failed. Any other replica may have missed records, but
-may also have records that a holder has lost.
+In this module, a *holder* is a replica that should have every committed record: a member of the ISR or the ELR that is
+still on the same disk. Of two holders, at least one really has them all, unless both disks have failed. Any other
+replica may have missed records, but may also have records that a holder has lost.
 
-The election takes place once two holders have reported, or one holder and all other replicas. Otherwise it takes place
-after `WAIT_MS`. Further holders that are up get that time too, since disks of one model may fail together. Without a
-second holder, or if any holder is missing, the new epoch is recorded as unverified. A replica that later has to
-truncate records from before that epoch keeps a copy of them (`zbroker.core.log.set_aside`).
+**When.** Nothing is decided before a holder has reported. The waits below count from when the controller first saw one
+of the reporting holders up.
 
-An unclean recovery in which only one replica counts ends here too, with that replica as the only holder.
+- With the reports of two holders, the election takes place at once. But if a further holder is up and has not reported,
+  it gets `WAIT_MS` to do so, since disks of one model may fail together.
+- With the report of one holder, it takes place once all other replicas have reported. Otherwise it takes place after
+  `WAIT_MS` if the missing replicas are all down, and after `OPENING_WAIT_MS` if one of them is up.
+
+**Who.** Logs are compared by the epoch of their last record, and then by their end offset. The holder with the best log
+leads, unless another replica has more and certainly has that holder's committed records too. Logs with damage are left
+out if a holder without damage has reported.
+
+**What may be missing.** The new epoch is recorded as unverified if there is only one holder, if a holder has not
+reported, or if a damaged log goes further than the new leader's. A replica that later has to truncate records from
+before that epoch keeps a copy of them for the operator (`zbroker.core.log.set_aside`).
+
+For example, a, b and c were in sync in epoch 4 when the power failed. a reports the end 100, b reports 120, and c stays
+down. b is elected at once, in an unverified epoch. If c comes back with the end 130, it sets its last 10 records aside.
+
+`unclean_recovery` handles the case in which the topic's `fsync` setting has allowed all in-sync replicas to lose
+records. If only one of the replicas that it waits for still has its disk, that recovery ends here too, with this
+replica as the only holder. Every function is pure.
 """
 
 from __future__ import annotations
@@ -32,9 +49,9 @@ from zbroker.core.metadata.rollback_protection import ABANDONED
 from zbroker.core.metadata.state import ClusterState, PartitionState, ReplicaLogEnd, cannot_commit
 
 WAIT_MS = 10_000
-"""How long a holder waits for a second replica whose node is down."""
+"""How long an election waits for replicas that are down, or for a third holder that is up and has not reported."""
 OPENING_WAIT_MS = 60_000
-"""How long it waits for a replica whose node is up, but has not opened the log yet."""
+"""How long an election with one holder's report waits for a replica that is up, but has not opened its log yet."""
 
 
 def elect_leaders(
@@ -77,6 +94,7 @@ def _is_comparing(state: ClusterState, partition: PartitionState) -> bool:
 
 
 def _is_due(state: ClusterState, partition: PartitionState, up_for: Mapping[str, int]) -> bool:
+    """Returns whether enough replicas have reported, or the wait is over. One holder must have reported."""
     reports = _reports(state, partition)
     holders = [node for node in _holders(state, partition) if node in reports]
     missing = waiting_for(state, partition)
@@ -90,6 +108,7 @@ def _is_due(state: ClusterState, partition: PartitionState, up_for: Mapping[str,
 def _elect(
     state: ClusterState, ref: PartitionRef, load: Counter[str], skipped_epochs: int, seconds: int
 ) -> MetadataRecord:
+    """Returns the record that makes the replica with the best log the leader."""
     topic, number, partition = ref
     reports = _reports(state, partition)
     holders = _holders(state, partition)

@@ -1,10 +1,16 @@
-"""The controller's decisions about live nodes, partition leaders and in-sync replicas.
+"""Decides who leads each partition, and which replicas are in sync, when nodes start, stop or fail.
 
-Every function is pure, as in `topic_lifecycle`. The rules:
+The aim is that a leader has every committed record, because the other replicas truncate what their leader lacks. A node
+is *up* once it has registered its start with the controller. It is *fenced*, and so no longer up, once it has stopped
+or is taken for dead. A partition's *preferred* leader is its first replica. A *sound* node is neither drained nor
+marked as slow (`slow_nodes`).
+
+Every function is pure: it takes the metadata, and returns the records to append to the metadata log. The rules:
 
 - A leader is up and in the ISR. If no in-sync replica is up, the partition has no leader.
-- Every new leader gets a new leader epoch. A node that restarts no longer leads what it led before.
-- The leaderships of a node that goes are spread: each goes to the candidate that leads the fewest partitions.
+- Every new leader gets a new leader epoch. A node's leaderships end when it restarts; it may be elected again.
+- The leaderships of a node that goes are spread: each goes to the preferred leader if that can lead, and otherwise to
+  the candidate that leads the fewest partitions.
 - A node may take part only if its disk is no older copy (`rollback_protection`).
 - A drained node leads only partitions that no other node can lead, and a slow node only those that no sound node can.
 - The last replica in the ISR stays there, even if it is dead. A replica that left the ISR before it may lead in its
@@ -12,7 +18,8 @@ Every function is pure, as in `topic_lifecycle`. The rules:
 - That also holds for a replica that left for lag or silence. It stays in the ELR while it follows the leader, unless
   the leader reports that it has to copy the log again.
 - Neither the ELR nor an in-sync replica that has restarted is chosen here: its disk may have lost records. If no other
-  replica is up, the ISR stays as it is, and `log_comparison` elects the leader.
+  replica is up, the ISR stays as it is, and `log_comparison` elects the leader. Such an in-sync replica is called
+  *unverified*. A partition's sole replica never becomes unverified, since there is no other log to compare.
 - A node that stopped uncleanly leaves the ISR of topics without `fsync: always`. If no replica is left in the ISR,
   `unclean_recovery` begins.
 - A node with a new disk leaves all ISRs. If no other replica is in sync, only the old disk has all committed records.
@@ -249,7 +256,11 @@ def change_isr(state: ClusterState, leader: str, request: ChangeIsr) -> list[Met
 def _confirm_isr(
     state: ClusterState, ref: PartitionRef, isr: Sequence[str], verified: Sequence[str] = ()
 ) -> list[MetadataRecord]:
-    """Notes that the leader is alive with this ISR, so that an unclean recovery need not wait for other replicas."""
+    """Returns the record which says that the leader is alive with this ISR; none if it would change nothing.
+
+    An unclean recovery then need not wait for former members. `verified` are members that have caught up since their
+    restart.
+    """
     topic, number, partition = ref
     now = {node: state.nodes[node].disk_id for node in isr}
     lacking = unclean_recovery.may_lose_committed(topic) and now | partition.last_known_isr != now

@@ -4,7 +4,10 @@ Replicas go to nodes that are up. If these are too few, drained nodes and nodes 
 as `min_insync` nodes are up. The nodes that are down join the ISR once they are back. So a topic can be created while a
 machine is down. The same holds for new partitions if the nodes that are up are on too few machines, since two replicas
 would otherwise share a machine. Existing partitions rather share one, because their move ends only once all new
-replicas are in sync. Every function is pure, as in `topic_lifecycle`.
+replicas are in sync. Every function is pure.
+
+Several nodes may run on one *machine*, and fail together. A node is *usable* if it is up, and neither drained nor being
+removed.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""The controller's decisions on queues: their names, topics and settings. Their jobs are the coordinators' business.
+"""Checks requests to declare, change and delete queues, and returns the metadata records for them.
 
-Every function is pure, as in `topic_lifecycle`.
+The metadata have only a queue's definition: its name, its id, its topics and its settings. Its jobs are in the internal
+topic `__queues`, where the queue's coordinator keeps them. This module also describes queues for clients, and words the
+warnings about surprising settings. Every function is pure.
 """
 
 from __future__ import annotations

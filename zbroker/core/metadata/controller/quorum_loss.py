@@ -1,13 +1,13 @@
 """Recovery from a quorum loss: a majority of the voters is gone for good, and the remaining voters continue alone.
 
-An operator starts this with `zbroker cluster accept-loss`. Whatever only the lost voters knew is lost: the latest
-changes of topics and settings, and records without another replica. The new controller begins with records that have
-these effects:
+Without a majority there is no controller, so nothing can be changed, and no partition gets a new leader. An operator
+ends that with `zbroker cluster accept-loss`. Whatever only the lost voters knew is lost: the latest changes of topics
+and settings, and records without another replica. The new controller begins with records that have these effects:
 
 - Only the remaining voters vote. Others can be added again by command.
-- The disks of the lost voters get a token that no disk has (`rollback_protection`). If one of them comes back, it is
-  refused, and its data stay as they are.
-- The other disks may have newer tokens than the metadata, and are accepted all the same.
+- If a lost voter's disk comes back, it is refused, and its data stay as they are. A node is admitted only if its disk
+  has the *token* that the metadata have for it (`rollback_protection`), and the lost disks get one that no disk has.
+- The other disks may have newer tokens than the remaining metadata, and are accepted all the same.
 - New producer ids are far above those that the lost voters may have given out. If two producers had the same id, the
   records of one could pass for duplicates of the other's.
 - Every partition begins a new leader epoch, far above those that the lost voters may have begun.

@@ -1,10 +1,18 @@
-"""Decides which nodes have a slow link or a slow disk, from the `Speeds` that nodes report.
+"""Decides which nodes have a slow link or a slow disk, so that other nodes lead in their place.
 
-A part is slow if even its best recent sample is beyond a limit, and most other machines are usually `FACTOR` times as
-quick. So one delay marks no node, and neither does a slowness that all machines share. The samples show what a part can
-do, and not what it is asked to do, so a node does not look sound again merely because it has stopped leading.
+A node with a bad cable or a worn SD card still answers heartbeats, so it is never taken for dead, but it slows down
+every partition that it leads. Each node therefore reports `Speeds`: how long its last flushes took, and how long a test
+message, a *probe*, took to and from other nodes. The controller compares them here, and *marks* a slow node in the
+metadata. `partition_leaders` chooses a marked node only if no sound replica can lead. The safety of records never
+depends on this.
 
-`partition_leaders` chooses a slow node only if no sound replica can lead. The safety of records never depends on this.
+A link or a disk is slow if even its best recent sample is beyond a limit, and most nodes on other machines are usually
+`FACTOR` times as quick. So one delay marks no node, and neither does a slowness that all machines share. The samples
+show what a link or disk can do, and not what it is asked to do, so a node does not look sound again merely because it
+has stopped leading.
+
+For example, a node whose last four samples of a flush took 400 ms is marked if the other nodes' flushes take 100 ms or
+less. If they take 200 ms, it is not.
 """
 
 from __future__ import annotations
@@ -17,15 +25,18 @@ from zbroker.core.metadata.state import ClusterState
 from zbroker.protocol.peer_messages import ProbeTime, Speeds
 
 SAMPLES = 4
+"""How many recent samples a node reports of each kind. With fewer, it is not judged to be slow."""
 PROBE_BYTES = 64 << 10
 """The size of a link's probe. No node's limit for a frame is lower."""
 PROBE_LIMIT_MS = 32
-"""That is 16 Mbit/s. A shorter time may be the scheduler's."""
+"""A link can be slow only if a probe takes this long, which is 16 Mbit/s. The operating system's scheduler alone can
+cause shorter delays."""
 FLUSH_LIMIT_MS = 300
 FACTOR = 4
 MARK_AFTER_MS = 5000
 """How long a node is slow before it is marked. By then, the reports of all nodes cover the same time."""
 CLEAR_AFTER_MS = 300_000
+"""For how long the samples of a marked node have to contradict its mark before the mark is changed or removed."""
 CLEAR_MARGIN = 2
 """A marked node has to be so many times better than the limits, so that a node near a limit does not flap."""
 

@@ -10,6 +10,11 @@ ISR is not enough: nodes leave it as soon as they are fenced or restart, so all 
 live leader in between. Every new leader confirms at once that it is alive (`IsrConfirmed`), which resets the last known
 ISR to the present one.
 
+In a recovery, a replica *counts* if it is in the last known ISR, and its node is still on the disk that it had then. If
+only one of several replicas counts, there is no second log to check it against, and `log_comparison` finishes the
+recovery. In the table, a partition is `led` if it has a leader, `recovering` during an unclean recovery, and
+`leaderless` if it has no leader for another reason.
+
 ========== ============================================== ========== ===================================================
 partition  on                                             next       effect
 ========== ============================================== ========== ===================================================
@@ -19,7 +24,7 @@ led        the same, on an empty disk, and the last known recovering the same
            ISR has other nodes
 leaderless a replica reports its log end                  leaderless notes it, in case an operator accepts a loss
 recovering a replica reports its log end                  recovering notes it
-recovering all replicas of the last known ISR have        led        elects the one with the longest log
+recovering all replicas that count have                   led        elects the one with the longest log
            reported, and the longest log's node is up                (`UncleanLeaderElected`); it alone is in sync
 recovering the same, and only one replica counts          recovering `log_comparison` asks the other replicas too
 recovering a node restarts                                recovering ignores its earlier report
@@ -197,7 +202,10 @@ def _with_longest_log(state: ClusterState, partition: PartitionState, nodes: Seq
 
 
 def outreaches(reports: Iterable[ReplicaLogEnd], elected: ReplicaLogEnd) -> bool:
-    """Whether a damaged log goes beyond the elected log, so that its last records may be the only copy."""
+    """Returns whether any reported log is damaged and ends later than the `elected` log.
+
+    Such a log was passed over because of its damage, but may have the only copy of its last records.
+    """
     extent = (elected.last_epoch, elected.log_end)
     return any(each.is_damaged and (each.last_epoch, each.log_end) > extent for each in reports)
 

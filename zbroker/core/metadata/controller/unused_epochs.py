@@ -7,6 +7,9 @@ So the epoch jumps to the clock, which makes it higher than the forgotten epochs
 epochs, because a machine without a clock battery shows the same time at each start from an image. If the result is too
 low, the leader notices the reader's epoch (`broker.requests.fetch_handler`). If it is equal by chance, the reader
 notices the other record (`client.positions`).
+
+For example, an ordinary election would begin epoch 8. If the clock is 1,000,000 s past `EPOCH_CLOCK_START`, and the
+random number is 4,321, the epoch is 1,004,321.
 """
 
 from __future__ import annotations

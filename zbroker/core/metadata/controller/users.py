@@ -1,4 +1,9 @@
-"""The controller's decisions about users, and about the producer id that only administrators may use."""
+"""Checks requests to change the cluster's users or to reserve a producer id, and returns the metadata records.
+
+Both decide who may do what in a cluster with keys. Nodes take batches with the *reserved* producer id only from
+administrators. The MQTT server reserves its own id, which is all that marks its batches, so that no other user's batch
+can pass for one of them. There is one such id at a time. Every function is pure.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,15 @@
-"""The controller's decisions to change the voters. Each change adds or removes one voter.
+"""Decides how the voters of the metadata log change: by command, by the nodes' files, or because a node is removed.
 
-A voter is a node and its disk, so a node with a new, empty disk is not a voter. To replace a voter's disk, the
-controller removes the voter, waits until the new disk has caught up as a learner, and adds it. The metadata keep the
-progress, so a new controller can continue. Each change must be committed before the next one, which
-`MetadataQuorum.propose` ensures: `caught_up` is empty until then. Every function is pure, as in `topic_lifecycle`.
+Each change adds or removes one voter, and must be committed before the next one. Every majority of the old voters then
+overlaps every majority of the new ones, so two controllers cannot be elected at once. `MetadataQuorum.propose` ensures
+the order: `caught_up` is empty until the last change is committed. A change also waits until a majority of the new
+voters has all committed metadata, since the cluster could otherwise commit nothing more.
+
+A voter is a node and its disk, because its log and its votes are on that disk. So a node with a new, empty disk is not
+a voter. To replace a voter's disk, the controller removes the voter, waits until the new disk has copied the metadata
+log, and adds it. The metadata keep the progress, so a new controller can continue.
+
+Every function is pure. The decisions take the metadata, and return the records to append to the metadata log.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""The checks for apps, bridges and views that do not do their job. `checks` has their table."""
+"""Finds stream apps, bridges and views that do not do their job, or whose results may be wrong.
+
+These programs run outside the nodes. They survive bad records by setting them aside in a topic for errors, or by
+dropping them, so a process can look healthy while nothing comes out of it. They therefore report their counts and
+errors to the nodes. Each check takes what one node has collected, and yields a `Problem` for each case. The table in
+`checks` makes the problems findings.
+
+Failures that only a few keys cause are mostly just a warning, since a sender is then at fault and not the program.
+Here, a *misfit* is a message that a bridge has dropped because it does not fit.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +49,7 @@ def app_failing(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def _rejected_key(part: FailingPart) -> Problem:
+    """Returns the warning about a pipeline whose failures are those of only a few keys."""
     what = f"cannot read the latest records with the key {part.key!r}"
     if part.topic == app_errors(part.app):
         what = f"has got malformed records, most recently with the key {part.key!r}"
@@ -56,13 +66,15 @@ def _rejected_key(part: FailingPart) -> Problem:
 
 
 def app_may_be_wrong(facts: NodeFacts) -> Iterator[Problem]:
-    """Yields the apps with a pipeline that runs only because it has run before."""
+    """Yields the apps with a pipeline that has a flaw. A new pipeline would be refused for it, but an existing one
+    runs.
+    """
     for app, flaw in islice(facts.app_flaws.items(), NAMED_MAX):
         yield Problem(app, f"the app {app} goes on, but may give wrong results. The cause is in its {flaw}")
 
 
 def bridge_failing(facts: NodeFacts) -> Iterator[Problem]:
-    """Yields the bridges that have failed beside others, that set records aside, or that leave a view's rows out."""
+    """Yields the bridges that have failed in a running process, set records aside, or leave a view's rows out."""
     failed = facts.failed_bridges
     for name, cause in islice(failed.items(), NAMED_MAX):
         yield Problem(name, f"the bridge {name} has failed, while others of its file go on. The cause: {cause}")

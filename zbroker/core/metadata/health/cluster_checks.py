@@ -1,4 +1,19 @@
-"""The checks of the metadata and of the other nodes' handshakes. `checks` has their table."""
+"""Finds the problems that show in the metadata or in what the other nodes say of themselves, such as a node that is
+down.
+
+Each check is a pure function that takes `ClusterFacts`, and yields a `Problem` for each case: a sentence for the
+operator, and often a command that helps. The table in `checks` gives each check a code, and makes its problems the
+findings that `zbroker cluster status` shows. Every node runs these checks for itself, so it can tell what is wrong even
+if there is no controller.
+
+- A *handshake* is the message that every node sends to every other node every few seconds. It names the sender's disk,
+  the voters in its configuration file, and its limits.
+- A node is *fenced* (`state.fenced`) once the controller has recorded that it has stopped or is taken for dead. The
+  findings call it down. Any other registered node is *up*.
+- A node's *file* is its configuration file. The part under `cluster:` should be the same on all nodes.
+- A voter is a node together with its disk, so a voter's node that comes back on an empty data folder has no vote.
+- A topic *follows the cluster* if nobody has set its `replicas`. The controller gives it more replicas as nodes join.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +40,7 @@ from zbroker.shared.placement.machines import better_voters, count_machines
 from zbroker.shared.topics import is_internal
 
 ENOUGH_VOTERS = 3
+"""With so many voters the cluster survives a failure. While the files differ, a missing voter is then no finding."""
 MAX_NAMES_SHOWN = 20
 MAX_KEYS_SHOWN = 5
 """If files differ, the sentence names so many settings at most."""
@@ -136,7 +152,7 @@ def voters_on_other_disks(facts: ClusterFacts) -> Iterator[Problem]:
 
 
 def not_voting(facts: ClusterFacts) -> Iterator[Problem]:
-    """Nodes that a file names as voters, but that are not voters."""
+    """Yields the nodes that are up and that a file names as voters, but that the controller has not made voters."""
     state = facts.state
     files = [facts.voters, *(greeting.voters for greeting in facts.handshakes.values())]
     named = sorted({node for voters in files for node in voters})
@@ -202,7 +218,7 @@ def nodes_slow(facts: ClusterFacts) -> Iterator[Problem]:
 
 
 def frame_too_small(facts: ClusterFacts) -> Iterator[Problem]:
-    """Nodes that do not take a topic's `max_batch`."""
+    """Yields the nodes whose limit for a frame is too small for the largest batches that some topic allows."""
     topics = [topic for topic in facts.state.topics.values() if not is_internal(topic.name)]
     for node, limit in sorted(facts.frame_limits.items()):
         larger = [topic for topic in topics if topic.settings.max_batch > largest_batch(limit)]
@@ -258,7 +274,10 @@ def topics_with_one_copy(facts: ClusterFacts) -> Iterator[Problem]:
 
 
 def topics_lack_replicas(facts: ClusterFacts) -> Iterator[Problem]:
-    """Topics that follow the cluster, and whose copies have not begun. That takes seconds, unless room is lacking."""
+    """Yields a problem if the controller has yet to add replicas to topics whose `replicas` nobody has set.
+
+    It begins within seconds after a node has joined, unless the nodes lack room for the copies.
+    """
     if names := sorted(topic.name for topic in short_topics(facts.state)):
         yield Problem(
             "",

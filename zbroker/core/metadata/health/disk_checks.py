@@ -1,4 +1,10 @@
-"""The checks of a node's disk space: it is full, it fills, or a topic has used up its share of it."""
+"""Finds a node's disk that is full or will be soon, names the topics that fill it, and offers a command that frees
+space.
+
+A nearly full disk is shared out, so that one flooding topic does not stop the others: each topic may grow only by its
+*share* of the remaining space (`DiskShare`). A topic that has used up its share is reported like a full disk. The table
+in `checks` makes these problems findings.
+"""
 
 from __future__ import annotations
 

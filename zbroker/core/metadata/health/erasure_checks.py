@@ -1,4 +1,13 @@
-"""The check of erasures that a replica or a copy has not finished. `checks` has its row."""
+"""Finds the places where erased records may still exist, so that an operator knows that an erasure is not complete.
+
+There are three such places:
+
+- A *copy*, which is what a bridge, a view or an app has made of the records, until its program has removed them too.
+- The disk of a replica that is down, or makes no progress in rewriting its segments.
+- The tombstones of a compacted topic, which have the keys, and stay until every consumer group has read them.
+
+The table in `checks` makes these problems findings.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +19,7 @@ from zbroker.core.metadata.health.node_checks import NAMES_SHOWN, NodeFacts
 from zbroker.core.metadata.health.problem import Problem
 
 COPIES_SHOWN = 50
-"""Of one node's groups. Its findings have to fit into a handshake."""
+"""The most copies that one node names. Its findings have to fit into the message that it sends to the other nodes."""
 
 
 def erasure_pending(facts: NodeFacts) -> Iterator[Problem]:

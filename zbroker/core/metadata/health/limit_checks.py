@@ -1,4 +1,7 @@
-"""The checks of the limits that all users share. `checks` has their rows.
+"""Finds limits of the whole cluster that are nearly used up, such as the number of groups, and names who uses most.
+
+Once such a limit is reached, nobody can create another such thing, although a single device may be to blame. The last
+part of each limit is reserved for administrators (`users_share`). The table in `checks` makes these problems findings.
 
 The cluster does not store who has made a queue, topic, group or transactional id. So a name counts for the user whose
 right fits it most closely: `robot7-12` for the user with `robot7*`, and not for a user with `*`.

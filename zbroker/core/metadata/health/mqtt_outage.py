@@ -1,13 +1,16 @@
-"""The clock of the time in which a node's MQTT server accepts no clients."""
+"""Counts for how long a node's MQTT server has accepted no clients, for the finding `mqtt_not_serving`.
+
+Every fail-over of the MQTT server causes a short outage, which needs no operator. So only a long one is a finding.
+"""
 
 from __future__ import annotations
 
 import msgspec
 
 NOT_SERVING_S = 30.0
-"""Far longer than a fail-over."""
+"""The seconds after which an outage is a finding. A fail-over takes far less."""
 STEP_MAX_S = 1.0
-"""A pause of the whole machine counts as so much."""
+"""The most seconds that one call adds, so that a pause of the whole machine does not look like an outage."""
 
 
 class MqttOutage(msgspec.Struct):

@@ -1,6 +1,11 @@
-"""The checks of queues: of their jobs at the coordinator, and of their holds at the leaders of their topics.
+"""Finds queues that need an operator: their jobs are dead, lost or not worked on, or they keep a disk from being freed.
 
-`checks` has their table. Findings travel in every handshake, so each check names only the first few queues.
+A queue *holds* a topic's records: retention by age deletes nothing from its oldest unfinished job on. The partition's
+leader notices when that keeps records beyond their retention. The queue's coordinator notices the other problems. To
+*redrive* a dead job is to give it new attempts.
+
+Each check takes one node's facts, and the table in `checks` makes its problems findings. A node sends all its findings
+to the other nodes every few seconds, so each check names only the first `NAMED_MAX` queues.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""What a node knows of queues, as their coordinator or as a leader, for retention, findings and metrics."""
+"""Defines what a node knows about queues for their findings and metrics, and for the retention of their topics.
+
+A queue's coordinator makes a `QueueReport`. Its *floors* are the queue's retention floors, which the node sends to the
+partitions' leaders so that they keep the records of unfinished jobs. A leader makes a `HeldPartition` if such a floor
+keeps records beyond their topic's retention.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +18,10 @@ class QueueReport(msgspec.Struct, kw_only=True):
     """One queue, as its coordinator has it.
 
     Attributes:
-        floors: by topic id and partition, for each partition whose cursor is committed: the lowest offset that is
-            needed from the log as committed, and the leader epoch of the record before the cursor, or -1. None for a
-            topic that is being restored, whose cursors come before the jobs below them.
+        floors: by topic id and partition: the lowest offset whose record the queue still needs, according to its
+            committed state, and the leader epoch of the record before the cursor, or -1. A partition has no entry
+            before its cursor is committed. Neither has a topic that is being restored, since a restore sets the
+            cursors before it adds the unfinished jobs below them.
         causes: by topic id and partition, why the job at the floor needs the log.
         jobs: how many are `waiting`, `delayed`, `leased` and `dead`.
         outcomes: how many attempts have ended in each way since this node took over.

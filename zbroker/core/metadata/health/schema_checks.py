@@ -1,4 +1,9 @@
-"""The check for records that do not fit their topic's schema."""
+"""Finds the topics for which this node has lately been sent records that do not fit their schema, and names the
+writers.
+
+Depending on the schema's mode, such records are refused or stored. Either way, the operator might not hear of a faulty
+writer otherwise. The table in `checks` makes these problems findings.
+"""
 
 from __future__ import annotations
 

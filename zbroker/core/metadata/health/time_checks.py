@@ -1,4 +1,9 @@
-"""The checks for clocks that differ, and for apps that drop late records. `checks` has their table."""
+"""Finds clocks that differ, on nodes or on devices with an outbox, and stream apps that drop records as late.
+
+These belong together: a wrong clock gives records wrong timestamps, and an app drops a record whose window is already
+gone. Neither fails visibly, so results would silently lack records. Nodes learn each other's time from the *handshakes*
+that they exchange every few seconds. The table in `checks` makes these problems findings.
+"""
 
 from __future__ import annotations
 

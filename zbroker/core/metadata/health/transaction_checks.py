@@ -1,4 +1,9 @@
-"""The check of transactions, at their coordinator: only that knows their ids. `checks` has the table."""
+"""Finds transactions that have been unfinished for long.
+
+Readers of a partition get no record behind an open transaction, so one forgotten producer stops them all. The check
+runs at the transactions' coordinator, since only that knows their ids. The table in `checks` makes its problems
+findings.
+"""
 
 from __future__ import annotations
 

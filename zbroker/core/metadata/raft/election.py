@@ -3,6 +3,11 @@
 An `Election` is one voter's part. It does no I/O: its owner passes in the time, random numbers and the log's position.
 Every message that depends on a new epoch or a vote waits in `_after_save` until the vote state is on disk.
 
+With *pre-vote*, a voter first asks whether it would win, before it begins an epoch; meanwhile it is a *prospect*. So a
+voter that was cut off does not disturb the others with a higher epoch. With *check-quorum*, a leader steps down once it
+no longer hears a majority. Nodes are *busy* if this node has lately seen itself or another node stand still for a
+while, as on an overloaded machine. The *allowance* is the extra time for which it then waits.
+
 ========= ================================================ ========= ==================================================
 state     on                                               next      effect
 ========= ================================================ ========= ==================================================

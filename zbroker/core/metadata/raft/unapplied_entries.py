@@ -1,5 +1,9 @@
 """The batches of the metadata log that are not applied yet, decoded and in memory.
 
+A node applies a batch to its metadata only once the batch is committed. But it needs some uncommitted records earlier:
+in Raft, a change of the voters is in force as soon as it is in the log, and a new leader plans with all records of its
+log. Keeping them here also spares a read from disk when they are committed.
+
 They always cover the log from the applied offset to its end: batches that are appended to the log are added here, and
 batches that the log truncates are removed.
 """

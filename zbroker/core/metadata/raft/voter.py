@@ -1,5 +1,9 @@
 """One node's part in elections of the metadata quorum: its `Election`, its vote state on disk, and the voters.
 
+This module connects the pure Raft rules in `Election` to a node. It loads and saves the node's vote, so that a restart
+cannot make it vote twice in one epoch. It tells the election who the voters are, and whether this node may vote and
+lead at present.
+
 The voters are those in the newest record of this node's log, committed or not (Ongaro's dissertation, section 4.1). So
 the node takes part in elections only once it has read its log. A voter is a node and its disk: messages from a voter's
 node on another disk do not count (`VoterSet`).
