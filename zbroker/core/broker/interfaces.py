@@ -27,7 +27,7 @@ Response = Reply | ZBrokerError
 """What a request is answered with."""
 Screen = Callable[[Response], Response]
 OnChecked = Callable[[int | ZBrokerError, int, int], None]
-"""Is given the least decision that an open transaction can get, or the client's refusal; and both clocks' time."""
+"""Is given the lowest decision that can end an open transaction, or an error; then the monotonic and the wall time."""
 Check = Callable[[CheckTransaction, OnChecked, int], None]
 """See `TransactionService.check`."""
 OnMarked = Callable[[ZBrokerError | None], None]
@@ -203,5 +203,5 @@ class BrokerSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def election_timeout(self) -> int:
-        """Silence of the controller after which another stands: a part of a session, the rest is for fencing it."""
+        """The controller's silence after which a voter stands for election. The remaining session is for fencing it."""
         return self.session_timeout * 6 // 10

@@ -35,7 +35,7 @@ OnConfirmed = Callable[[ZBrokerError | None], None]
 
 
 class _PendingRead(msgspec.Struct):
-    """One answer. `round`: of the question that it waits for, 0 before that was asked."""
+    """One waiting response. `round` is the number of the read round that it waits for; 0 before that has begun."""
 
     on_confirmed: OnConfirmed
     deadline: int

@@ -56,7 +56,7 @@ class RequestChannel:
             self._total += 1
 
     def release(self, to: RequestContext) -> None:
-        """A request is in flight no more: it is answered, or held for as long as its client likes."""
+        """Stops counting a request as unanswered, because it is answered or now waits for news."""
         self._total -= 1
         if left := self.in_flight.pop(to.client) - 1:
             self.in_flight[to.client] = left

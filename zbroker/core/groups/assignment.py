@@ -262,9 +262,7 @@ class _StickyAssignor:
         return near if rack == leader else [*near, *self._near_names.get(rack, ())]
 
     def _give_near(self, share: _TopicShares, room: dict[str, int], give: Callable[[str, int], None]) -> list[int]:
-        """Gives free partitions to members near their leaders, as many as `room` allows each. Returns the other
-        partitions.
-        """
+        """Gives free partitions to members near their leaders, as far as `room` allows. Returns those left over."""
         if not self._near_names or not room:
             return share.free
         left = []

@@ -1,5 +1,4 @@
-"""Lets a Kafka gateway run a group whose members use Kafka's classic protocol, and assign the partitions among
-themselves.
+"""Lets a Kafka gateway run a group of Kafka's classic protocol, whose members assign the partitions themselves.
 
 zbroker's coordinator does not speak that protocol, so a gateway runs its joins and syncs. Two gateways must not do that
 for the same group, or two consumers would read one partition. So the gateway *holds* the group: it joins as the only

@@ -23,7 +23,7 @@ MemberState = Literal["stable", "releasing", "waiting", "away"]
 
 
 def group_state(group: Group, target: TargetAssignment | None, *, pending: bool) -> GroupState:
-    """Where a group stands; `pending`: a new target is due, so nobody can be said to have it."""
+    """Returns a group's state. With `pending`, a new target is due, so the group is not stable."""
     if not group.members:
         return "assigning" if pending else "empty"
     reached = target is not None and not pending and is_reached(group, target)

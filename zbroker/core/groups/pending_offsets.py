@@ -1,5 +1,4 @@
-"""Keeps the offsets that are committed in a transaction *pending*, until the transaction's marker commits or aborts
-them.
+"""Keeps the offsets that are committed in a transaction *pending*, until its marker commits or aborts them.
 
 A program that reads, transforms and writes commits its input offsets in the same transaction as its results. If the
 offsets took effect at once, an abort would skip those records. While a partition has a pending offset, nobody knows

@@ -155,9 +155,7 @@ class Sessions:
             session.answered_at = self.clock
 
     def set_release_deadline(self, session: MemberSession, timeout: int | None) -> None:
-        """Gives a member `timeout` ms to release its revoked partitions, unless it has a deadline already. None clears
-        it.
-        """
+        """Gives a member `timeout` ms to release its revoked partitions, unless it has a deadline. None clears it."""
         if timeout is None:
             session.release_deadline = None
         elif session.release_deadline is None:

@@ -139,9 +139,7 @@ class GroupsState:
         return self.loads if group.startswith(LOAD_PREFIX) else self.readers
 
     def growth(self, record: Record) -> int:
-        """Returns by how many bytes a record would change `Usage.size`, so that the coordinator can check its limit
-        first.
-        """
+        """Returns by how many bytes a record would change `Usage.size`, so that a limit can be checked first."""
         group = self.groups.get(record.key.group)
         if isinstance(record, OffsetRecord):
             before = None if group is None else group.offsets.get(record.key.topic_id, {}).get(record.key.partition)

@@ -165,9 +165,7 @@ class TargetAssignments:
                 self.request(name)
 
     def _is_affordable(self, name: str) -> bool:
-        """Returns whether a group's patterns can be matched in reasonable time. If not, it adds the group to
-        `too_costly`.
-        """
+        """Returns whether a group's patterns can be matched quickly enough. If not, adds the group to `too_costly`."""
         if name not in self.too_costly and self._is_too_costly(name):
             self.too_costly[name] = None
         return name not in self.too_costly
@@ -175,9 +173,7 @@ class TargetAssignments:
     # How ---
 
     def _make(self, name: str, runtime: GroupRuntime) -> int:
-        """Makes one group's target, and admits its waiting members. Returns the number of members, as a measure of the
-        work.
-        """
+        """Makes one group's target, and admits its waiting members. Returns the number of members, as its cost."""
         group = self._result.state.groups.get(name)
         joining, runtime.joining = runtime.joining, {}
         joined = {member: new_member(request) for member, (_, request) in joining.items()}
@@ -212,7 +208,7 @@ class TargetAssignments:
     def _add_member(
         self, group: Group, target: TargetAssignment, name: str, joined: MemberValue, requester: Requester
     ) -> None:
-        """A member is in, with what is free of its target."""
+        """Adds a new member with those partitions of its target that are free, and answers its request."""
         joined = msgspec.structs.replace(joined, epoch=group.epoch)
         value = rebalance.reconcile(group, target, Member(name, joined, {}, {}))
         self._result.write_member(group, name, value or joined)
@@ -220,7 +216,7 @@ class TargetAssignments:
         self.send_assignment(requester, session, group, group.members[name])
 
     def _reconcile(self, group: Group, target: TargetAssignment, member: Member) -> None:
-        """A member's next step, where there is one; it is told at once if it waits."""
+        """Writes a member's next step towards the target, if any. A waiting heartbeat is answered at once."""
         value = rebalance.reconcile(group, target, member)
         if value is None:
             return
@@ -252,7 +248,7 @@ class TargetAssignments:
                 self._reconcile(group, target, group.members[name])
 
     def update_release_deadline(self, session: MemberSession, member: Member) -> None:
-        """A member has something to release, or has released all."""
+        """Starts a member's deadline if it has partitions to release, and otherwise clears it."""
         timeout = member.value.rebalance_timeout if member.releasing else None
         self._sessions.set_release_deadline(session, timeout)
 
@@ -287,9 +283,7 @@ class TargetAssignments:
         )
 
     def _is_spare(self, group: Group, member: Member) -> bool:
-        """Returns whether a member has no partitions only because other members get them all, and not for a missing
-        topic.
-        """
+        """Returns whether a member has no partitions only because others get them all, and not for a missing topic."""
         target, topics = self.target(group.name), member.value.subscribed_topics
         if (
             target is None

@@ -2,8 +2,8 @@
 
 Such a folder has forgotten votes and acknowledged records, so its node must not take part in the cluster. To recognise
 it, the metadata log and the disk both keep a *token* for the disk. The token changes with every start, with every
-orderly shutdown, and every `RENEWAL_INTERVAL_MS` while the node runs. A restored folder has an old token, which the
-metadata log has replaced since.
+orderly shutdown, and every `RENEWAL_INTERVAL_MS` while the node runs in a cluster of several nodes. A restored folder
+has an old token, which the metadata log has replaced since.
 
 The node saves a new token on its disk before it proposes the token, and keeps the old one until the new one is
 committed. So after a crash the disk always has the token that is in the metadata log:
@@ -48,7 +48,8 @@ ABANDONED = 1 << 62
 """The token of disks that were given up after a quorum loss. No disk has it, so these disks are refused for ever."""
 
 FORGOTTEN = ABANDONED + 1
-"""The same for the disks of nodes that were removed with `zbroker cluster remove` or `forget-node`."""
+"""The token, also refused for ever, of the disks of nodes that were removed with `zbroker cluster remove` or
+`forget-node`."""
 
 _decode = msgspec.msgpack.Decoder(tuple[int, ...]).decode
 _encode = msgspec.msgpack.Encoder().encode

@@ -41,14 +41,14 @@ from zbroker.errors import NotReady, ZBrokerError, error_from_code
 from zbroker.protocol.peer_messages import ControllerRequest, ForwardedReply, ForwardedRequest, ReadIndex
 
 RETRY_MS = 200
-"""How long an answer is waited for before the question is repeated, and as much again for each `BACKLOG` that wait."""
+"""The wait before a request is repeated. It grows by as much for every `BACKLOG` pending requests."""
 BACKLOG = 50
 RETRY_MAX_MS = 1000
 APPLY_TIMEOUT_MS = 10_000
 READ_INDEX_MS = 1000
 """How long the controller has to say how far the metadata are committed: a client asks another node meanwhile."""
 REPLIES_KEPT = 256
-"""Answers to one node that are known again when it repeats the request."""
+"""How many answers to each node are remembered, in case it repeats their requests."""
 
 OnResult = Callable[[ControllerResult], None]
 
@@ -98,7 +98,7 @@ class ControllerChannel:
         timeout: int | None = None,
         spares_reserve: bool = False,
     ) -> None:
-        """Asks the controller; `on_result` hears of the answer once it holds here.
+        """Sends a request to the controller. `on_result` gets the answer once this node has applied its decision.
 
         Args:
             timeout: ms, besides the allowance, after which the outcome is unknown; None waits for as long as it takes.
@@ -112,7 +112,7 @@ class ControllerChannel:
         self._send(pending)
 
     def when_caught_up(self, callback: OnConfirmed, now: int) -> None:
-        """Calls `callback` once the metadata here are as new as now, or with an error where that cannot be known."""
+        """Calls `callback` once this node has applied all metadata that are committed by now, or with an error."""
         self._catching_up_next.append(callback)
         if not self._catching_up:
             self._read_index(now)
@@ -131,7 +131,7 @@ class ControllerChannel:
         self.ask(ReadIndex(), applied, now, timeout=READ_INDEX_MS)
 
     def on_forwarded_request(self, sender: str, incarnation: int, message: ForwardedRequest, wall: int) -> None:
-        """Another node's request: answered if this node is the controller."""
+        """Has another node's request decided, or repeats the remembered answer."""
         replies = self._replies_to(sender, incarnation)
         number = message.number
         if number in replies:
@@ -169,7 +169,7 @@ class ControllerChannel:
         return peer is not None and peer.incarnation == incarnation
 
     def on_forwarded_reply(self, message: ForwardedReply) -> None:
-        """The controller's answer."""
+        """Takes the controller's answer to one of this node's requests."""
         error: ZBrokerError | None = None
         if message.code:
             error = error_from_code(
@@ -178,7 +178,7 @@ class ControllerChannel:
         self._on_result(message.number, ControllerResult(message.applied_below, message.result, error))
 
     def on_tick(self, now: int, wall: int) -> None:
-        """About every 100 ms."""
+        """Repeats the unanswered requests, and ends those whose time is up. Call it about every 100 ms."""
         self._now, self._wall = now, wall
         pause = RETRY_MS * (1 + len(self._pending) // BACKLOG)
         allowance = self._peers.allowance
@@ -201,7 +201,7 @@ class ControllerChannel:
             self._send(pending, backoff=min(2 * pending.backoff, RETRY_MAX_MS))
 
     def on_metadata(self, now: int) -> None:
-        """The metadata grew, or another node leads them."""
+        """Delivers the answers whose decisions are now applied, and sends waiting requests to a new controller."""
         self._now = now
         applied, leader = self._quorum.applied_offset, self._quorum.leader
         for pending in list(self._pending.values()):

@@ -86,32 +86,32 @@ from zbroker.protocol.peer_messages import (
 CONNECTIONS_REFUSED_MS = 500
 """How long a report that a node is gone counts; it is repeated while it is true."""
 PREFERRED_ELECTION_MS = 5000
-"""How often it is looked whether leaderships can go back to the preferred replicas."""
+"""How often the controller checks whether leaderships can go back to the preferred replicas."""
 PREFERRED_ELECTION_STEP_MS, PREFERRED_ELECTION_STEPS = 100, 20
-"""They go back in steps: of so many one at a time, so that clients follow a few and not all at once.
+"""Leaderships go back gradually, so that clients need not follow all at once: every 100 ms, a twentieth of those left.
 
 Each moves once a round, so a node that resigns at once has time to mend its replica and does not delay the others.
 """
 MEMBERSHIP_CHECK_MS = 500
-"""How often it is looked whether the nodes' files name other voters or nodes than the metadata have."""
+"""How often the controller checks whether the nodes' files name other voters or nodes than the metadata have."""
 COMPARISON_MS = 1000
 """How often the controller looks for partitions that have waited long enough for a second replica."""
 SPEED_CHECK_MS = 1000
 GROWTH_CHECK_MS, GROWTH_STEP = 2000, 10
 """How often the controller looks for topics that lack replicas, and how many of them it plans in one tick."""
 GROWTH_PAUSE_MS = 500
-"""By how much each such topic puts the next look off. Thousands may wait for room for years."""
+"""By how much each topic that lacks replicas delays the next check. Thousands may wait for room for years."""
 TRANSFER_RETRY_MS = 30_000
 """How often a slow or leaving controller asks another voter to take over. Nothing is decided during an attempt."""
 REPLACED_MS = 30_000
 """How long a node is down before one on another data folder and at another address takes its place."""
 
 Decide = Callable[[ClusterState, str, Any], Sequence[MetadataRecord]]
-"""A decision: the draft of the metadata, the node that a request came to, and the request in; the records out."""
+"""Takes the uncommitted state, the node that has sent a request, and the request. Returns the records to append."""
 
 
 class ControllerResult(msgspec.Struct):
-    """What the controller says: it stands once all metadata below `end` are applied."""
+    """The controller's answer. It holds on a node once that has applied the metadata log below the offset `end`."""
 
     end: int
     values: dict[str, Any] = {}
@@ -125,7 +125,7 @@ class ControllerService:
     """One node's part as controller; idle while another node is the controller.
 
     Attributes:
-        decisions: what makes the decision on each type of request; from the table of all requests.
+        decisions: the function that decides each type of request. The broker takes them from `RequestHandler.apis`.
         is_leaving: says whether a node is about to stop, so that it gets no leaderships back.
         late_replicas: the answers to `AlterTopic` and `EraseRecords` that wait for the topic's replicas.
     """
@@ -155,7 +155,7 @@ class ControllerService:
         self._report = report
         self._controller_since: int | None = None
         self._checked_changes = -1
-        """Up to which change of the draft there is nothing left to do."""
+        """The draft's `records_applied` when `_advance_changes` last found nothing to do; else -1."""
         self._previous_controller: str | None = None
         """The controller before this node."""
         self._refused_connections: dict[str, dict[str, tuple[int, int]]] = {}
@@ -176,12 +176,12 @@ class ControllerService:
         self._next_membership_check = 0
         self._next_preferred_election = 0
         self._returned_leaderships: set[tuple[str, int]] = set()
-        """Partitions whose leaderships have gone back in the steps that are on."""
+        """The partitions whose leaderships have gone back to the preferred replica in the present round."""
         self._now = self._wall = 0
 
     @property
     def _draft(self) -> ClusterState | None:
-        """The metadata with all that is proposed; None unless this node is the controller, and ready.
+        """The metadata with all proposed records; None unless this node is the controller, and ready to decide.
 
         The decisions know no level below the minimum, so none is made before `on_metadata` has proposed the raise.
         """
@@ -197,7 +197,7 @@ class ControllerService:
     def handle(
         self, node: str, request: ControllerRequest, on_result: OnResult, wall: int, *, spares_reserve: bool = False
     ) -> None:
-        """Decides a request that came to a node; answers once the decision, or what a refusal goes by, is committed."""
+        """Decides a request from a node. Calls `on_result` once the decision and all earlier ones are committed."""
         self._wall = wall
         quorum, draft = self._quorum, self._draft
         if draft is None:
@@ -245,7 +245,7 @@ class ControllerService:
                 self._quorum.propose(with_new_epochs(draft, records), lambda _: None, self._wall)
 
     def _report_recoveries(self, draft: ClusterState, records: Sequence[MetadataRecord]) -> None:
-        """What an operator should know of the partitions with no replica that is known to be complete."""
+        """Logs the records that begin or end an unclean recovery, or that elect an unverified leader."""
         for record in records:
             if isinstance(record, LeaderChanged) and record.unverified:
                 name = draft.topics[record.topic_id].name
@@ -280,7 +280,7 @@ class ControllerService:
         self._fence_unreachable()
 
     def on_metadata(self, now: int, wall: int) -> None:
-        """This node became the controller, or is it no more."""
+        """Notices whether this node is the controller. If so, does the duties that cannot wait for a tick."""
         self._now, self._wall = now, wall
         quorum = self._quorum
         if quorum.is_controller and quorum.uncommitted_state is not None:
@@ -310,7 +310,7 @@ class ControllerService:
         self._propose(draft, topic_lifecycle.create_cluster(identity.cluster, name, identity.voters, level))
 
     def on_tick(self, now: int, wall: int) -> None:
-        """About every 100 ms."""
+        """Does the controller's regular duties, if this node is the controller. Call it about every 100 ms."""
         self.on_metadata(now, wall)
         quorum, draft = self._quorum, self._draft
         if self._controller_since is None or draft is None:
@@ -342,7 +342,10 @@ class ControllerService:
             self._quorum.transfer_leadership(now, avoid={*draft.slow_nodes, *draft.fenced})
 
     def _advance_changes(self, draft: ClusterState) -> None:
-        """Whatever the metadata alone call for: looked for once they have changed, for there may be much of them."""
+        """Proposes the next steps of recoveries, moves and changes of replicas that the metadata now allow.
+
+        These searches look at all partitions, so they run only if the metadata have changed.
+        """
         if draft.records_applied == self._checked_changes:
             return
         before = draft.records_applied
@@ -381,7 +384,7 @@ class ControllerService:
         self._propose(draft, elections)
 
     def _elect_preferred_leaders(self, draft: ClusterState, now: int) -> None:
-        """One step of leaderships back to the preferred replicas."""
+        """Moves some of the leaderships back to their preferred replicas, and schedules the next step."""
         returning = [
             record
             for record in partition_leaders.elect_preferred_leaders(draft)
@@ -465,7 +468,7 @@ class ControllerService:
     # Decisions ---
 
     def register_node(self, draft: ClusterState, node: str, request: RegisterNode) -> Sequence[MetadataRecord]:
-        """Registers a node's incarnation, unless another one has the better claim."""
+        """Returns the records that register a node's start. Raises an error if it may not take part, or not yet."""
         peer = self._peers.by_name.get(node)
         linked = None if peer is None or peer.handshake is None else peer.handshake.disk_id
         if peer is not None and (peer.incarnation, linked) != (request.incarnation, request.disk_id):
@@ -488,7 +491,10 @@ class ControllerService:
         return [*continued, *partition_leaders.register_node(draft, node, request, seconds=self._wall // 1000)]
 
     def _may_return(self, draft: ClusterState, node: str, request: RegisterNode) -> bool:
-        """Whether another machine has the name, which may only be starting again: this one may be there by mistake."""
+        """Returns whether a node must wait to register, since another machine had its name until recently.
+
+        That machine may only be restarting, and the new one may have got the name by mistake.
+        """
         known = draft.nodes.get(node)
         if known is None or known.disk_id == request.disk_id:
             return False
@@ -498,12 +504,15 @@ class ControllerService:
         return is_elsewhere and self._now - self._down_since.get(node, self._now) < REPLACED_MS
 
     def _has_handshake_with(self, node: str, tokens: Sequence[int]) -> bool:
-        """Whether a node's handshake has the same tokens: one that its disk lacks would keep it out for ever."""
+        """Returns whether a node's last handshake has these disk tokens. True for this node itself.
+
+        If the metadata recorded a token that the node's disk lacks, the node would be refused for ever.
+        """
         peer = self._peers.by_name.get(node)
         return peer is None or (peer.handshake is not None and peer.handshake.disk_tokens == list(tokens))
 
     def renew_disk_token(self, draft: ClusterState, node: str, request: RenewDiskToken) -> Sequence[MetadataRecord]:
-        """The disk of a node that is up has a new token."""
+        """Returns the record of a disk's new token; none unless the sender is registered and up on that disk."""
         registered = draft.nodes.get(node)
         if (
             registered is None
@@ -517,7 +526,7 @@ class ControllerService:
         return partition_leaders.renew_disk_token(draft, node, request.disk_id, request.disk_tokens)
 
     def shut_down_node(self, draft: ClusterState, node: str, request: ControlledShutdown) -> Sequence[MetadataRecord]:
-        """A node is about to stop, has stopped, or can keep nothing: others lead what it led."""
+        """Returns the records that move a node's leaderships. A node that has stopped or stalls is fenced too."""
         registered = draft.nodes.get(node)
         if registered is None:
             return ()
@@ -540,7 +549,7 @@ class ControllerService:
     def create_internal_topic(
         self, draft: ClusterState, _node: str, request: CreateInternalTopic
     ) -> Sequence[MetadataRecord]:
-        """A topic of the system's own is made, if it is not there."""
+        """Returns the records that create an internal topic; none if it exists."""
         if request.name not in internal_topics.SETTINGS:
             raise InvalidTopic(f"this controller knows no internal topic {request.name[:60]!r}")
         return internal_topics.create_internal_topic(draft, request.name, self._new_id(), self._full_disks())
@@ -550,7 +559,7 @@ class ControllerService:
         return feature_levels.raise_level(draft, self._settings.feature_level, self._peers.feature_levels())
 
     def create_topic(self, draft: ClusterState, _node: str, request: CreateTopic) -> Sequence[MetadataRecord]:
-        """A topic is made, if the nodes carry it."""
+        """Returns the records that create a topic, unless it exceeds the nodes' limits."""
         return self._check_limits(
             draft, topic_lifecycle.create_topic(draft, request, self._new_id(), self._full_disks())
         )
@@ -569,7 +578,7 @@ class ControllerService:
         return {finding.subject for findings in reports for finding in findings if finding.code == "disk_full"}
 
     def declare_queue(self, draft: ClusterState, _node: str, request: DeclareQueue) -> Sequence[MetadataRecord]:
-        """A queue is made or changed."""
+        """Returns the records that create or change a queue."""
         return queues.declare_queue(draft, request, self._new_id)
 
     def start_moves(self, draft: ClusterState, _node: str, request: StartMoves) -> Sequence[MetadataRecord]:
@@ -579,7 +588,7 @@ class ControllerService:
         return records
 
     def change_voters(self, draft: ClusterState, _node: str, request: ChangeVoters) -> Sequence[MetadataRecord]:
-        """Changes the voters. What a link remembers of the disk of a node that is gone does not count."""
+        """Returns the records that change the voters. The disks of nodes that are silent count as unknown."""
         quorum, since = self._quorum, self._now - self._session_timeout
         disks = {
             node: disk
@@ -589,7 +598,7 @@ class ControllerService:
         return voters.change_voters(draft, request, disks, quorum.caught_up_nodes)
 
     def accept_loss(self, draft: ClusterState, _node: str, request: AcceptLoss) -> Sequence[MetadataRecord]:
-        """A person gives up the records that only lost disks have."""
+        """Returns the record that elects a leader after an operator has given up records, and logs the loss."""
         records = unclean_recovery.accept_loss(draft, request)
         for record in records:
             self._report(
@@ -614,7 +623,7 @@ class ControllerService:
 
 
 def _result(draft: ClusterState, request: ControllerRequest, records: Sequence[MetadataRecord]) -> dict[str, Any]:
-    """What the reply to the asking node has besides the metadata."""
+    """Returns the values that an answer has besides the metadata: new producer ids, or a deleted topic's id."""
     match records:
         case [ProducerIdsAllocated(first=first, count=count)]:
             return {"first": first, "count": count}

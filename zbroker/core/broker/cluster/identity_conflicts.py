@@ -60,7 +60,7 @@ class ForeignNode(msgspec.Struct):
 
 
 class IdentityConflicts:
-    """All that one node knows of.
+    """The conflicts that one node has noticed.
 
     Attributes:
         duplicates: by the name that they share with another node.
@@ -92,7 +92,7 @@ class IdentityConflicts:
         is_registered: bool,
         now: int,
     ) -> None:
-        """A node greeted under the name of another one, which is there.
+        """Notes a handshake under another live node's name, and tells its sender once both are known to be alive.
 
         Args:
             rightful: the greeting of the node whose name it is. `silence`: ms since that node was heard.
@@ -118,7 +118,7 @@ class IdentityConflicts:
             self._notify(name, duplicate, is_registered=is_registered)
 
     def _notify(self, name: str, duplicate: DuplicateNode, *, is_registered: bool) -> None:
-        """Over a link of its own: the one under its name leads to the other."""
+        """Tells a duplicate that its name is taken, over a new link: the usual one leads to the other node."""
         link, (host, port) = f"{name}@{duplicate.address}", duplicate.rightful_address
         taken = NameInUse(host=host, port=port, disk_was_copied=duplicate.copied, is_registered=is_registered)
         self._peer_transport.connect(link, *duplicate.address)
@@ -141,13 +141,13 @@ class IdentityConflicts:
             self.forget(name)
 
     def forget(self, name: str) -> None:
-        """There is one of that name."""
+        """Forgets the duplicate of a name, and closes the link to it."""
         duplicate = self.duplicates.pop(name, None)
         if duplicate is not None and duplicate.are_both_alive:
             self._peer_transport.disconnect(f"{name}@{duplicate.address}")
 
     def on_tick(self, now: int) -> None:
-        """Who has not been heard for long is gone."""
+        """Forgets the conflicts whose nodes have not been heard for a while."""
         for name, duplicate in list(self.duplicates.items()):
             if now - duplicate.heard_at > (FORGET_AFTER_MS if duplicate.are_both_alive else DUPLICATE_AFTER_MS):
                 self.forget(name)

@@ -2,8 +2,8 @@
 
 A change is committed once a majority of the voters has it. But each replica flushes, checks and serves records as its
 own metadata say. So right after `fsync: always` was confirmed, a late replica could still acknowledge unflushed
-records. The answer therefore waits for the replicas that are up, for `WAIT_MS` at most, and names those that are still
-late. The change itself is never delayed.
+records. The answer therefore waits for the replicas that are up, for a limited time (`WAIT_MS`), and names those that
+are still late. The change itself is never delayed.
 
 If the topic has erasures, the nodes that keep its queues count as replicas, since they may have copies of its records.
 """

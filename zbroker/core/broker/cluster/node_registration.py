@@ -46,7 +46,7 @@ from zbroker.protocol.peer_messages import ControlledShutdown, RegisterNode, Ren
 
 
 class NodeRegistration:
-    """One node's own. See the module for its states.
+    """The registration of this node. See the module for its states.
 
     Attributes:
         had_clean_shutdown: the previous shutdown was clean: all that was written then is on disk.
@@ -118,7 +118,11 @@ class NodeRegistration:
             self._renew()
 
     def _recover_from_copy(self) -> None:
-        """No other node knows what was decided since the copy was made. Those decisions are lost; records are not."""
+        """Lets an only voter go on from a rolled-back disk, as after a quorum loss.
+
+        No other node knows what was decided since the copy was made, so those decisions are lost. Each partition goes
+        on from its longest log.
+        """
         known = self._quorum.cluster_state.disk_tokens.get(self._settings.disk_id, 0)
         if not self._is_recovering_quorum:
             self._is_recovering_quorum = True
@@ -177,13 +181,13 @@ class NodeRegistration:
         self._ask_with_new_token(request, self._on_renewed, timeout=RENEWAL_INTERVAL_MS)
 
     def _on_renewed(self, _: ControllerResult) -> None:
-        """Where nothing came of it, the next one follows in time."""
+        """Ends a renewal, whatever its outcome. A failed one is made up for by the next."""
         self._is_renewing_token = False
 
     # The end ---
 
     def deregister(self, done: OnResult, now: int, timeout: int) -> None:
-        """This node leads and keeps nothing any more; from now on copies that were made before are old ones.
+        """Tells the controller that this node has stopped. A new disk token makes all earlier copies outdated.
 
         Args:
             timeout: ms after which `done` is called, whatever the outcome.

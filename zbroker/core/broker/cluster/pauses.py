@@ -2,7 +2,8 @@
 
 On an overloaded or swapping machine, a process can stand still for seconds. With fixed timeouts, the nodes would take
 each other for dead again and again, and spend their time on elections. With timeouts that are always long, every real
-fail-over would be slow. So the timeouts grow only after such a stall has been seen: by `PAUSE_FACTOR` times its length.
+fail-over would be slow. So the timeouts grow only after such a stall has been seen: by `PAUSE_FACTOR` times its length,
+up to `ALLOWANCE_MAX_MS`.
 
 A *pause* is a time of more than an election timeout in which a node stood still or was not heard, and after which the
 same process went on. So a node that was killed and started again has not paused. Each node goes by the pauses that it

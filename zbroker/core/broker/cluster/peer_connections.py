@@ -1,5 +1,4 @@
-"""Sends and receives the messages between this node and the other nodes, its *peers*, and knows which of them are
-alive.
+"""Carries the messages between this node and the other nodes, its *peers*, and knows which of them are alive.
 
 Nodes introduce themselves by a *handshake*, a message with the sender's disk, address and versions. It is repeated for
 as long as they run, and also carries the sender's findings and measurements. Two nodes are *linked* once each knows the
@@ -8,8 +7,8 @@ other's incarnation, and only then do they send each other the messages of repli
 ZeroMQ reconnects by itself, and may deliver a message long after it was sent. An acknowledgement from before a crash
 must not count for the restarted node, which may have lost those records. So every message has an *envelope* with the
 cluster and both incarnations. A message is accepted only from the incarnation in the peer's handshake, and only if it
-is addressed to this incarnation and this cluster. Anything else is dropped and counted. Handshakes are handled here,
-and the broker gets the other messages.
+is addressed to this incarnation and this cluster. Anything else is dropped and counted. This module acts on handshakes
+and on reports of a duplicate name. The broker gets all accepted messages except these reports.
 
 A rolled-back disk, such as a data folder restored from a copy, has forgotten votes and records, so its node's messages
 are ignored. This node's metadata log shows the rollback (see `core.metadata.rollback_protection`), so no link opens
@@ -182,7 +181,7 @@ class PeerConnections:
         self._envelopes: dict[str, tuple[int, str, bytes]] = {}
 
     def open(self, now: int) -> None:
-        """It is known what this node's disk has: others may hear of it."""
+        """Begins to send and accept messages. Call it once this node has read its metadata log."""
         self.is_open = True
         self._now = now
         self.handshake_all()
@@ -240,7 +239,7 @@ class PeerConnections:
     # Receiving ---
 
     def receive(self, frames: Sequence[Frame], now: int) -> Received | None:
-        """A message that counts: the sender's name and start, the message, its batches; None for all else."""
+        """Returns the sender, its incarnation, the message and its batches; None if the broker is not to get it."""
         self._now = now
         if not self.is_open:
             return self._drop("too_early")
@@ -339,7 +338,7 @@ class PeerConnections:
         return True
 
     def _update_address(self, name: str, before: Handshake | None, handshake: Handshake) -> None:
-        """Sees to it that the node is reached where it is."""
+        """Uses the address in a handshake, if the peer is not in this node's file or may have moved."""
         settings, place = self._settings, (handshake.host, handshake.port)
         if name not in settings.peers:
             if before is None or (before.host, before.port) != place:
@@ -410,7 +409,7 @@ class PeerConnections:
         return [name for name, peer in self.by_name.items() if self._is_alive(peer)]
 
     def on_link(self, node: str, event: Literal["gone", "up"]) -> None:
-        """The node's own port refused a connect, or took one."""
+        """Notes that a node's port has refused a connection (`gone`), or has accepted one (`up`)."""
         peer = self.by_name.get(node)
         if peer is not None:
             peer.refuses_connections = event == "gone"
@@ -422,7 +421,7 @@ class PeerConnections:
                 peer.handshake_at = -1_000_000
 
     def on_tick(self, now: int) -> None:
-        """About every 100 ms: greetings."""
+        """Counts the peers' silence, and sends the handshakes that are due. Call it about every 100 ms."""
         self._now = now
         passed = min(now - self._ticked_at, TICK_MAX_MS)
         self._ticked_at = now

@@ -193,7 +193,7 @@ class QueueShard:
     # Metadata ---
 
     def on_metadata(self, touched: set[str], now: int) -> None:
-        """Queues may have changed, and so have some topics, by id."""
+        """Creates and updates the coordinators for the present metadata. `touched` has the ids of changed topics."""
         if not self._replicated.is_loaded:
             return
         metadata, before = self._metadata(), self._declared
@@ -230,7 +230,10 @@ class QueueShard:
         return self._traces.unerased(topics) if self._replicated.has_replayed else topics
 
     def reports(self) -> Iterator[QueueReport]:
-        """The queues that are coordinated here. Their floors are those of an earlier call, unless all is committed."""
+        """Yields a report of each queue that is coordinated here.
+
+        While decisions are uncommitted, a report has the floors that an earlier call has computed.
+        """
         queues = {id_: each for id_, each in self.coordinators.items() if each.is_loaded and each.view is not None}
         committed, now = self.partition.high_watermark, self.partition.now
         if self._next_floors is not None and self._next_floors[0] <= committed:
@@ -296,7 +299,7 @@ class QueueShard:
         return [each for queue in queues for each in (*dict(queue.ledger.answers), *queue.take_waiting())]
 
     def on_tick(self, now: int) -> Decisions:
-        """Tells the coordinators the time. Those with something to do decide in their turn, and so this has nothing."""
+        """Tells the coordinators the time. Returns no decisions: those with work are marked busy, and decide later."""
         partition = self.partition
         if partition.high_watermark != self._committed or partition.high_watermark >= partition.log.end_offset:
             self._committed, self._committed_at = partition.high_watermark, now

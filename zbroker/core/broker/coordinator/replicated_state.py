@@ -174,7 +174,7 @@ class ReplicatedState:
     # Decisions ---
 
     def check_loaded(self) -> None:
-        """That decisions may be made here.
+        """Raises an error unless this node leads, and has replayed the log, so that it may make decisions.
 
         Raises:
             NotReady, NotLeader, ShuttingDown, UnsupportedVersion: with a sentence that says what to do.
@@ -197,7 +197,7 @@ class ReplicatedState:
         return end is not None and self._applied >= min(end, self._partition.log.end_offset)
 
     def append_error(self) -> ZBrokerError | None:
-        """Why no records can be appended now."""
+        """Returns the error that keeps records from being appended now, or None."""
         partition = self._partition
         if partition.log.full:
             return full_error(partition.log.limit_error)
@@ -211,7 +211,7 @@ class ReplicatedState:
         self._respond_committed()
 
     def answer_when_sure(self, requester: Requester, response: Response) -> None:
-        """Gives an answer for which nothing is appended."""
+        """Answers without appending, once the log is committed and this node is confirmed as the leader."""
         self.propose(([], [(requester, response)]), wall=0)
 
     def _propose(self, decisions: Decisions, wall: int) -> None:
@@ -262,7 +262,7 @@ class ReplicatedState:
         self._partition.when_leadership_confirmed(on_confirmed)
 
     def unconfirmed_for(self, now: int) -> int:
-        """For how many ms the oldest answer has waited that waits for the leadership to be confirmed."""
+        """Returns the age in ms of the oldest answer that waits for the leadership to be confirmed; 0 if none does."""
         return now + COMMIT_TIMEOUT_MS - next(iter(self._confirming)).deadline if self._confirming else 0
 
     def _refuse_delayed(self, now: int) -> None:
@@ -287,7 +287,7 @@ class ReplicatedState:
         return self._leader is None and not self._is_reading and self._applied >= self._partition.high_watermark
 
     def on_partition_changed(self) -> None:
-        """The partition's role, high watermark, or confirmations may be others."""
+        """Follows a change of the partition's role or high watermark: gives the answers that are due, or replays."""
         former, self._leader = self._leader, self._partition.leader
         if former is not None and former is not self._leader:
             self._on_lost()
@@ -297,7 +297,7 @@ class ReplicatedState:
             self._replay()
 
     def on_append_failed(self, error: ZBrokerError) -> None:
-        """Something that was appended is not in the log: what was decided on it does not stand."""
+        """Drops the state and replays the log, since some applied records could not be written."""
         self._on_lost(error)
 
     def on_tick(self, now: int, wall: int) -> None:
@@ -405,7 +405,7 @@ class ReplicatedState:
             self._note_applied(event.next_offset)
 
     def _skip_damage(self) -> None:
-        """Where this node leads though records are damaged, no other has them: what there is is better than nothing."""
+        """Skips damaged records if this node leads. No other replica has them then, and the remainder is of use."""
         following, self._damaged_until = self._damaged_until, -1
         if self._leader is not None and following > self._applied:
             self._note_applied(following)

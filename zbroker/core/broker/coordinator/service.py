@@ -4,7 +4,7 @@ Each name hashes to one partition of an internal topic, and that partition's lea
 name goes to that partition's shard if this node leads it, and is otherwise refused with the leader's name. A client
 that asks who the coordinator is waits here until there is one, since the topic is created only when it is first needed.
 
-Some requests, such as a heartbeat, wait for news for as long as their client likes. They are *parked*: they no longer
+Some requests, such as a heartbeat, wait for news for many seconds. They are *parked*: they no longer
 count towards the node's limit of unanswered requests, which thousands of idle members would otherwise use up.
 """
 
@@ -85,7 +85,7 @@ class CoordinatorService(Generic[Shard]):
         self._lookups: list[_CoordinatorLookup] = []
 
     def _create_topic(self, now: int) -> None:
-        """The topic is needed, and does not exist."""
+        """Asks the controller to create the internal topic, unless that is under way or not this service's job."""
 
         def created(_: object) -> None:
             self._is_creating_topic = False
@@ -97,7 +97,7 @@ class CoordinatorService(Generic[Shard]):
     # Shards ---
 
     def shards(self) -> Iterator[Shard]:
-        """Those that this node keeps."""
+        """Yields the shards of the topic's partitions on this node, whether it leads them or not."""
         topic = self._quorum.cluster_state.topic_by_name(self._topic)
         if topic is not None:
             for partition in self._replica_manager.partitions.get(topic.topic_id, {}).values():
@@ -129,7 +129,7 @@ class CoordinatorService(Generic[Shard]):
     # Answers ---
 
     def _park(self, requester: Requester) -> None:
-        """A request is held for as long as its sender likes: it is not in flight meanwhile."""
+        """Stops counting a waiting request as unanswered, unless `PARKED_MAX` requests are parked already."""
         if self._parked < PARKED_MAX:
             self._parked += 1
             requester.counted = False

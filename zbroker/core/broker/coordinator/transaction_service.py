@@ -160,7 +160,7 @@ class TransactionService(CoordinatorService["TransactionShard"]):
         return not transaction.partitions.keys() <= self._quorum.cluster_state.topics.keys()
 
     def list_transactions(self, to: RequestContext, request: messages.ListTransactions, now: int, _wall: int) -> None:
-        """The ids of one partition are asked for."""
+        """Answers with a page of the transactional ids of one partition of `__transactions`."""
 
         def decide(coordinator: TransactionCoordinator) -> messages.Reply:
             names, following = coordinator.page(request)
@@ -237,7 +237,8 @@ class TransactionService(CoordinatorService["TransactionShard"]):
     def check(self, question: CheckTransaction, on_answer: OnChecked, now: int) -> None:
         """Asks whether a first batch or a pending offset belongs to an open transaction, and calls back once.
 
-        A marker with the decision of the answer, or a higher one, voids it.
+        The answer is the lowest decision that can end the transaction. It is outdated once a marker with that decision,
+        or a higher one, has arrived.
         """
         transactional_id = question.transactional_id
 
@@ -272,7 +273,7 @@ class TransactionService(CoordinatorService["TransactionShard"]):
         self._send(asked, now)
 
     def _send(self, asked: _Asked, now: int) -> None:
-        """Asks, if the answer is overdue or the coordinator is another."""
+        """Sends a question, unless the present coordinator has got it within `REPEAT_MS`."""
         topic = self._quorum.cluster_state.topic_by_name(TRANSACTIONS_TOPIC)
         node = None if topic is None else topic.partitions[asked.message.partition].leader
         if node is not None and (node != asked.node or now >= asked.repeat_at):

@@ -140,7 +140,7 @@ class TransactionShard:
     # Markers ---
 
     def _release(self, coordinator: TransactionCoordinator, name: str, error: ZBrokerError | None) -> None:
-        """A decision is committed, or that is not known yet."""
+        """Sends a transaction's markers once its decision is committed. After an error, that is tried again later."""
         if coordinator is not self.coordinator:
             return
         if error is not None:

@@ -1,4 +1,6 @@
-"""Which topics fill this node's disk, how long it lasts at last month's growth, and which setting would free space.
+"""Finds which topics fill this node's disk, how long it lasts at last month's growth, and what would free space.
+
+The findings `disk_filling` and `disk_full` show this, so that an operator knows which topic to shrink.
 
 Everything follows from the logs' segments, so a restart forgets nothing. `disk_space` has the forecast for the next
 hours, which also sees other programs' files.

@@ -25,7 +25,7 @@ EXTRAPOLATION_MAX = 20
 """A rate is believed for so many times as long as it has held, which makes 40 hours at most."""
 BURST_MS = 300_000
 BURST_EXTRAPOLATION_MAX = 10
-"""The same for a rate that has held for less than `BURST_MS`."""
+"""The factor in place of `EXTRAPOLATION_MAX` for a rate that has held for less than `BURST_MS`."""
 OTHER_FILES_MS = 90 * 60_000
 """For how long other files must have grown to be a trend. An installation of half an hour fits into a third of it."""
 URGENT_MS = 15 * 60_000

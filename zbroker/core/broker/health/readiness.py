@@ -1,6 +1,8 @@
 """Explains to an operator what a node waits for, and tells clients which nodes are alive.
 
-Owns the messages of a node that does not serve yet or has no controller. It only reads state and decides nothing.
+A node that cannot join its cluster, or finds no controller, would otherwise seem to hang. This module words the cause
+and the remedy for its log, its findings and its errors. It only reads state. A node's *handshake* is the message that
+it keeps sending to the others, and the *founder* is the voter that creates a new cluster.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Appends a leader's lone batch with the least latency: the disk and the subscribers get it before the log's
-bookkeeping.
+"""Appends a leader's lone batch with the least latency, by leaving the log's bookkeeping for last.
 
 Usually a batch is first entered into the log's indexes, then written, and pushed once it is committed. If it is the
-only batch of its turn, the log may write it at once on this thread (`Log.write_ahead`). If this is the only replica and
-no flush is required, that write commits it (`Leader.commit_ahead`). It is then pushed next, and the log's indexes come
-last. Each of the two calls checks that its case is the simple one, and otherwise leaves the batch to the usual path.
+partition's only batch in this turn, the log may write it at once on this thread (`Log.write_ahead`). If this is the
+only replica and no flush is required, that write commits it (`Leader.commit_ahead`). It is then pushed next, and the
+log's indexes come last. Each of the two calls checks that its case is the simple one, and otherwise leaves the batch to
+the usual path.
 """
 
 from __future__ import annotations

@@ -38,7 +38,7 @@ class LogEndReporter:
         self._is_reporting = False
 
     def report_new(self, now: int) -> None:
-        """Says what the metadata do not have yet: about every 100 ms, and once a node that starts has its logs open."""
+        """Reports the log ends that the metadata lack. Call it on each tick, and when a start has opened the logs."""
         metadata = self._quorum.cluster_state
         if self._is_reporting or not metadata.is_up(self._settings.node):
             return
@@ -61,7 +61,7 @@ class LogEndReporter:
         self._is_reporting = False
 
     def _log_end(self, partition: Partition) -> LogEnd | None:
-        """How far a log goes, if that is to be said."""
+        """Returns a log's end for a report; None if the log may still change, or the metadata have its report."""
         metadata, log = self._quorum.cluster_state, partition.log
         appointed = partition.replica.leader_and_isr
         if appointed is None or appointed.leader is not None or partition.replica.state != "idle":

@@ -1,7 +1,8 @@
 """Writes events about one partition's records to the node's log for operators: damage, failed writes and deletions.
 
-A full disk refuses every batch, and a busy topic deletes segments all the time, which would flood that log. So each
-kind of failure is reported once in `REPORT_MS` at most, and the deletions and compactions of that time are summed up.
+A full disk refuses every batch, and a busy topic deletes segments all the time, which would flood that log. So failures
+to append, to read and to pack are each reported once in `REPORT_MS` at most, and the deletions and compactions of that
+time are summed up.
 """
 
 from __future__ import annotations

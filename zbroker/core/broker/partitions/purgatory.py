@@ -74,7 +74,7 @@ class ProducePurgatory:
         """Answers every producer whose batch is as safe as it asked.
 
         Args:
-            written, flushed, committed: all below each is so.
+            written, flushed, committed: the offsets below which all records are written, flushed and committed.
             commits_are_flushed: what is committed is flushed, on every in-sync replica.
         """
         if self.awaiting_write:

@@ -80,7 +80,7 @@ class RetentionFloors:
                 self._send(leader, message)
 
     def _floors_in(self, report: QueueReport) -> list[tuple[str, int, int, int]]:
-        """A report may be older than the metadata, and name a topic that is deleted."""
+        """Returns a report's floors, without those in topics that were deleted since the report was made."""
         topics = self._quorum.cluster_state.topics
         return [(topic_id, number, *floor) for (topic_id, number), floor in report.floors.items() if topic_id in topics]
 
@@ -142,7 +142,7 @@ class RetentionFloors:
         self._queues = queues
 
     def on_retention(self, partition: Partition) -> None:
-        """Retention has looked at a partition."""
+        """Notes since when a floor has kept a partition's first segment. Call it after each check of retention."""
         start = partition.log.start_offset
         if partition.log.retention.held_until is not None and self._held.get(partition, (-1, 0))[0] != start:
             self._held[partition] = (start, self._now)

@@ -45,11 +45,11 @@ class TickScheduler:
         """The earliest of those times by folder: each partition stands in the heap once, as a rule."""
 
     def wake(self, partition: Partition) -> None:
-        """A partition was idle, and something happens to it."""
+        """Gives a partition regular ticks from now on."""
         self.awake[partition] = None
 
     def suspend(self, partition: Partition) -> None:
-        """Nothing happens to a partition, before it is due at least."""
+        """Ends the regular ticks of an idle partition. It gets its next tick when it is due, or is woken."""
         self.awake.pop(partition, None)
         self._settling[partition] = None
         if partition.due is not None:
@@ -62,7 +62,7 @@ class TickScheduler:
             heappush(self._due, (due, folder))
 
     def settle(self, partition: Partition) -> None:
-        """A partition has nothing left to tell or to count."""
+        """Ends an idle partition's ticks of each second, since it has nothing left to report or count."""
         self._settling.pop(partition, None)
 
     def forget(self, partition: Partition) -> None:

@@ -7,8 +7,9 @@ A reader sends the leader epoch of the last record that it has read. If the log 
 there, it has lost records that the reader has seen. The fetch is then refused with `Diverged`, so that the reader does
 not silently continue in another history.
 
-A deposed leader may not know that it is deposed. So an answer that says where the log ends, or that an offset does not
-exist, waits until this node's leadership is confirmed (`respond_as_leader`).
+A deposed leader may not know that it is deposed. So a lookup of an offset, and the refusal of an offset that does not
+exist, wait until this node's leadership is confirmed (`respond_as_leader`). An ordinary reply to a fetch does not wait,
+since committed records stay valid.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class PendingFetch:
             self._reply(request.offset, request.offset, b"")
 
     def _resume(self, error: ZBrokerError | None) -> None:
-        """There is a record, or the fetch is to be answered without one."""
+        """Goes on with a fetch that has waited: a record has come, its time is up, or it is refused with `error`."""
         request = self._request
         if error is not None:
             self._respond(error)
@@ -159,7 +160,7 @@ class PendingFetch:
         self._quota.acquire(self._client, self._request.max_bytes, self._read)
 
     def _read(self) -> None:
-        """There is room for the chunk."""
+        """Reads the chunk, now that the client's quota has room for it."""
         partition, request = self._partition, self._request
         try:
             partition.check_readable()  # its turn may have come late
@@ -242,7 +243,7 @@ def _set_stable_end(partition: Partition, reply: FetchReply | ListOffsetsReply) 
 
 
 def _unreadable_error(partition: Partition) -> ZBrokerError | None:
-    """Why the partition is no longer read here; it was when the log was asked."""
+    """Returns the error if the partition can no longer be read here, as after a change of the leader; else None."""
     try:
         partition.check_readable()
     except ZBrokerError as error:
@@ -251,7 +252,7 @@ def _unreadable_error(partition: Partition) -> ZBrokerError | None:
 
 
 def _check_position(partition: Partition, offset: int, epoch: int) -> None:
-    """That a reader who has read up to the offset, with the last record of the epoch, can go on there.
+    """Raises an error unless a reader can go on at an offset. `epoch` is that of the last record that it has read.
 
     Raises:
         OffsetOutOfRange, Diverged: with a sentence that says what is there; only the present leader may say so.
@@ -438,7 +439,7 @@ def partition_stats(partition: Partition, on_stats: Callable[[PartitionStats | N
 
 
 def check_end_known(partition: Partition) -> None:
-    """That the partition's leader knows all that is committed.
+    """Raises an error if this node leads, but cannot tell yet where the committed records end.
 
     Raises:
         NotEnoughReplicas: too few are in sync to say.

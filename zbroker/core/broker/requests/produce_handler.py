@@ -1,9 +1,9 @@
 """Carries out the requests that change a partition's records at its leader: produce, restore from a backup, and delete.
 
-`produce` refuses a batch if there is no room for it, if too few replicas are in sync, or if it is invalid or out of
-sequence. Otherwise it adds the batch to an `Intake`, which appends all batches of one turn together. A producer repeats
-a batch whose answer was lost. If the log has that batch already, the producer gets its original offsets, even if the
-topic's settings or its share of the disk would refuse the batch by now.
+`produce` refuses a batch if there is no room for it, if too few replicas are in sync for its `acks`, or if it is
+invalid or out of sequence. Otherwise it adds the batch to an `Intake`, which appends all batches of one turn together.
+A producer repeats a batch whose answer was lost. If the log has that batch already, the producer gets its original
+offsets, even if the topic's `max_batch`, its need for keys or its share of the disk would refuse the batch by now.
 
 Each function answers now or later, or raises the error to answer with. One that returns a `Job` is an iterator, which
 works in small steps and yields the cost of each, so that a large request does not hold up the node.
@@ -149,7 +149,7 @@ def _check_not_open(partition: Partition, producer_id: int) -> None:
 
 
 def check_room(partition: Partition, size: int) -> None:
-    """That there is room for so many bytes, on the disk and in memory."""
+    """Raises an error if the log's disk is full, or if `size` more bytes would exceed the node's memory quota."""
     if partition.log.full:
         raise full_error(partition.log.limit_error)
     quota = partition.memory_quota
@@ -176,7 +176,7 @@ def unpacking_cost(batch: Frame) -> int:
 
 
 def check_keys(partition: Partition, batch: Frame, max_length: int) -> Job:
-    """Checks in steps what `produce` would of a batch for a compacted topic."""
+    """Checks in steps that a batch for a compacted topic is valid and has keys, as `produce` would at once."""
     try:
         header = validate_batch(batch, max_length=max_length)
         yield unpacking_cost(batch)

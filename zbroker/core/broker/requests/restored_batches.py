@@ -65,7 +65,7 @@ def saved_batches(chunk: Frame, *, max_length: int) -> Iterator[tuple[memoryview
 
 
 def restamp(batch: memoryview, saved: BatchHeader, *, end_offset: int, run_time: int, leader_epoch: int) -> BatchHeader:
-    """Makes a saved batch one of another log, in place; its header as it is then.
+    """Stamps a saved batch in place for the log that takes it. Returns the batch's new header.
 
     Args:
         end_offset: where that log ends: a batch beyond it is marked, since only behind compaction offsets have gaps.

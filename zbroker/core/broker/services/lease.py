@@ -1,5 +1,4 @@
-"""Decides for how long this node may run the `one_of` services that the controller has given it. Times are monotonic
-ms.
+"""Decides for how long this node may run the `one_of` services that the controller has given it.
 
 Such a service should run on only one node. The controller repeatedly sends each node a *grant*, the list of its
 services. If it takes a node for dead, it moves these to another node. The first node may only be cut off, so its
@@ -11,6 +10,7 @@ that arrives after the answer is newer than the question. It is *fresh* if the q
 only a fresh grant lets the node start a process.
 
 The *allowance* is the extra time that nodes wait for each other while some of them keep pausing, as under overload.
+Times are monotonic ms.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ repeated request changes nothing, since an erasure is recognized by its id or it
 later, after they have applied the metadata. Every function is pure.
 
 An erasure's *ends* are an offset and a leader epoch for each partition: it reaches only records below them, so a key
-can be written again afterwards. Its *name* (`once`) is optional, and lets a script repeat an erasure without erasing
-newer records.
+can be written again afterwards. An erasure with `ranges` has ends of 0, and reaches offsets in these ranges instead.
+Its *name* (`once`) is optional, and lets a script repeat an erasure without erasing newer records.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The controller's decisions on the cluster's feature level; `zbroker.protocol.features` says what levels are for."""
+"""Raises the cluster's feature level, which allows newer requests and stored formats.
+
+A node cannot read what a higher level than its own allows. So an upgrade is finished only if every node is known to
+have the new level. The level never falls. `zbroker.protocol.features` lists what each level adds. Both functions are
+pure, and return the records to append to the metadata log.
+"""
 
 from __future__ import annotations
 

@@ -26,8 +26,9 @@ out if a holder without damage has reported.
 reported, or if a damaged log goes further than the new leader's. A replica that later has to truncate records from
 before that epoch keeps a copy of them for the operator (`zbroker.core.log.set_aside`).
 
-For example, a, b and c were in sync in epoch 4 when the power failed. a reports the end 100, b reports 120, and c stays
-down. b is elected at once, in an unverified epoch. If c comes back with the end 130, it sets its last 10 records aside.
+For example, a, b and c were in sync in a topic with `fsync: always` when the power failed, and their logs end in the
+same epoch. a reports the end 100, b reports 120, and c stays down. b is elected at once, in an unverified epoch. If c
+comes back with the end 130, it sets its last 10 records aside.
 
 `unclean_recovery` handles the case in which the topic's `fsync` setting has allowed all in-sync replicas to lose
 records. If only one of the replicas that it waits for still has its disk, that recovery ends here too, with this

@@ -97,7 +97,10 @@ def continue_removals(
 
 
 def _weakens_quorum(state: ClusterState, voter: str) -> bool:
-    """Returns whether a leaving voter is dead, and the voters after it could survive a failure during the copy."""
+    """Returns whether a leaving voter should give up its vote before its replicas have moved.
+
+    That is so if it is down, and at least three voters remain afterwards, which can survive a failure during the moves.
+    """
     return not state.is_up(voter) and len(voters.voters_without(state, state.leaving)) > 2
 
 

@@ -86,7 +86,10 @@ def former_replicas(topic: TopicState, partition: PartitionState) -> list[str]:
 
 
 def needed_replicas(topic: TopicState, partition: PartitionState) -> list[str]:
-    """Returns the replicas that only the end of a move may delete: all but the unfinished copies of a living leader."""
+    """Returns the replicas that a change of a move's target must not delete.
+
+    These are all replicas, except a move's unfinished copies while the partition has a leader.
+    """
     if partition.target is None or partition.leader is None:
         return partition.replicas
     needed = {*former_replicas(topic, partition), *partition.isr, *partition.elr, *partition.last_known_isr}

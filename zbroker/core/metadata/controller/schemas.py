@@ -1,4 +1,9 @@
-"""The controller's decision to set or remove a topic's schema."""
+"""Checks a request to set or remove a topic's schema, and returns the metadata record for it.
+
+A schema is stored in the metadata, so every node and client gets it, and the size of all schemas is limited. Leaders
+check produced values against a JSON Schema, so the controller first makes sure that nodes can compile it. A Protobuf
+schema is used only by clients. A topic has at most one of the two.
+"""
 
 from __future__ import annotations
 

@@ -66,9 +66,7 @@ def _rejected_key(part: FailingPart) -> Problem:
 
 
 def app_may_be_wrong(facts: NodeFacts) -> Iterator[Problem]:
-    """Yields the apps with a pipeline that has a flaw. A new pipeline would be refused for it, but an existing one
-    runs.
-    """
+    """Yields the apps with a flaw in a pipeline. A new pipeline would be refused for it, but an existing one runs."""
     for app, flaw in islice(facts.app_flaws.items(), NAMED_MAX):
         yield Problem(app, f"the app {app} goes on, but may give wrong results. The cause is in its {flaw}")
 

@@ -1,5 +1,4 @@
-"""Finds the problems that show in the metadata or in what the other nodes say of themselves, such as a node that is
-down.
+"""Finds the problems that show in the metadata or in the other nodes' handshakes, such as a node that is down.
 
 Each check is a pure function that takes `ClusterFacts`, and yields a `Problem` for each case: a sentence for the
 operator, and often a command that helps. The table in `checks` gives each check a code, and makes its problems the

@@ -1,5 +1,4 @@
-"""Finds a node's disk that is full or will be soon, names the topics that fill it, and offers a command that frees
-space.
+"""Finds a node's disk that is full or soon will be, and names the topics that fill it and a command to free space.
 
 A nearly full disk is shared out, so that one flooding topic does not stop the others: each topic may grow only by its
 *share* of the remaining space (`DiskShare`). A topic that has used up its share is reported like a full disk. The table

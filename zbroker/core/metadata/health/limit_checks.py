@@ -1,4 +1,4 @@
-"""Finds limits of the whole cluster that are nearly used up, such as the number of groups, and names who uses most.
+"""Finds nearly used-up limits that all users share, such as the number of groups, and names who uses most.
 
 Once such a limit is reached, nobody can create another such thing, although a single device may be to blame. The last
 part of each limit is reserved for administrators (`users_share`). The table in `checks` makes these problems findings.

@@ -1,8 +1,9 @@
 """Finds queues that need an operator: their jobs are dead, lost or not worked on, or they keep a disk from being freed.
 
-A queue *holds* a topic's records: retention by age deletes nothing from its oldest unfinished job on. The partition's
-leader notices when that keeps records beyond their retention. The queue's coordinator notices the other problems. To
-*redrive* a dead job is to give it new attempts.
+A queue with `hold_retention` *holds* its topics' records: retention by age deletes nothing from its oldest unfinished
+or dead job on, unless the queue has copied that job's record. The partition's leader notices when that keeps records
+beyond their retention. The queue's coordinator notices the other problems. To *redrive* a dead job is to give it new
+attempts.
 
 Each check takes one node's facts, and the table in `checks` makes its problems findings. A node sends all its findings
 to the other nodes every few seconds, so each check names only the first `NAMED_MAX` queues.

@@ -1,8 +1,7 @@
-"""Finds the topics for which this node has lately been sent records that do not fit their schema, and names the
-writers.
+"""Finds the topics whose schema has lately been violated at this node, and names the writers.
 
-Depending on the schema's mode, such records are refused or stored. Either way, the operator might not hear of a faulty
-writer otherwise. The table in `checks` makes these problems findings.
+Depending on the schema's mode, records that do not fit are refused or stored. Either way, the operator might not hear
+of a faulty writer otherwise. The table in `checks` makes these problems findings.
 """
 
 from __future__ import annotations

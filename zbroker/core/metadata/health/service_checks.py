@@ -1,7 +1,7 @@
 """Finds services that keep failing, wait for something, run nowhere, or are configured differently on different nodes.
 
 Services run unattended, so nobody would notice these cases otherwise. Each node's configuration files say which
-services it runs, and nothing but these checks compares the files. Each check takes one node's facts, and yields a
+services it runs, so the nodes can disagree. Each check takes one node's facts, and yields a
 `Problem` for each case. The table in `checks` makes the problems findings.
 
 No sentence has a service's command or output, or a hash that would confirm a guessed password, since the HTTP page
