@@ -1,8 +1,12 @@
-"""Tracks nodes with a duplicate name, nodes of other clusters, and wrong addresses.
+"""Tracks mistakes in how nodes are set up: two nodes with one name, nodes of other clusters, and wrong addresses.
 
-Tells a node when another has its name. Two nodes with one name are both alive if the rightful one is still heard long
-after the other's first handshake; a replaced machine or a late message does not look like that. `peer_connections`
-decides which of the two is the rightful one.
+They show in *handshakes*, the messages in which each node keeps telling the others its name, its disk and its address.
+`peer_connections` notices them, and decides which of two nodes with one name is the *rightful* one. This module
+remembers them for findings, since the operator would otherwise see only a node that never joins.
+
+A second node under a known name may also be a replaced machine, or a delayed message. So it counts as a duplicate only
+if the rightful node is still heard `DUPLICATE_AFTER_MS` after the other's first handshake. The duplicate is then told
+that its name is taken, so that it can stop with a clear error.
 """
 
 from __future__ import annotations
@@ -56,7 +60,7 @@ class ForeignNode(msgspec.Struct):
 
 
 class IdentityConflicts:
-    """All that one node knows of.
+    """The conflicts that one node has noticed.
 
     Attributes:
         duplicates: by the name that they share with another node.
@@ -88,7 +92,7 @@ class IdentityConflicts:
         is_registered: bool,
         now: int,
     ) -> None:
-        """A node greeted under the name of another one, which is there.
+        """Notes a handshake under another live node's name, and tells its sender once both are known to be alive.
 
         Args:
             rightful: the greeting of the node whose name it is. `silence`: ms since that node was heard.
@@ -114,7 +118,7 @@ class IdentityConflicts:
             self._notify(name, duplicate, is_registered=is_registered)
 
     def _notify(self, name: str, duplicate: DuplicateNode, *, is_registered: bool) -> None:
-        """Over a link of its own: the one under its name leads to the other."""
+        """Tells a duplicate that its name is taken, over a new link: the usual one leads to the other node."""
         link, (host, port) = f"{name}@{duplicate.address}", duplicate.rightful_address
         taken = NameInUse(host=host, port=port, disk_was_copied=duplicate.copied, is_registered=is_registered)
         self._peer_transport.connect(link, *duplicate.address)
@@ -137,13 +141,13 @@ class IdentityConflicts:
             self.forget(name)
 
     def forget(self, name: str) -> None:
-        """There is one of that name."""
+        """Forgets the duplicate of a name, and closes the link to it."""
         duplicate = self.duplicates.pop(name, None)
         if duplicate is not None and duplicate.are_both_alive:
             self._peer_transport.disconnect(f"{name}@{duplicate.address}")
 
     def on_tick(self, now: int) -> None:
-        """Who has not been heard for long is gone."""
+        """Forgets the conflicts whose nodes have not been heard for a while."""
         for name, duplicate in list(self.duplicates.items()):
             if now - duplicate.heard_at > (FORGET_AFTER_MS if duplicate.are_both_alive else DUPLICATE_AFTER_MS):
                 self.forget(name)

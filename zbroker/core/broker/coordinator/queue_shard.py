@@ -1,7 +1,15 @@
-"""The queues of one partition of `__queues` on one node, and their coordinators while this node leads.
+"""Runs the queues of one partition of `__queues` on one node.
 
-Never decides anything about a job: a `QueueCoordinator` does. Owns what surrounds each decision: its time, its way into
-the log, its reads, and whether the leases' clock runs. That stands still while the node is frozen or cannot answer.
+Every replica of that partition builds the queues' state from its records. While this node leads the partition, each
+queue has a `QueueCoordinator`, which decides about its jobs and does no I/O. This module surrounds each of its steps.
+Before the step it sets the time and the limits. Afterwards it hands the records and answers to `ReplicatedState`, which
+answers once the records are committed, and sends the coordinator's reads to the leaders of the queue's topics.
+
+It also tells the coordinators when the node cannot commit or answer. The leases' clock then stands still, as it does
+while the node is frozen, so that workers do not lose their jobs through the node's fault.
+
+The retention floors that it reports are always those of committed state. A floor from a decision that is later lost
+could let retention delete a job that the next coordinator still needs.
 """
 
 from __future__ import annotations
@@ -185,7 +193,7 @@ class QueueShard:
     # Metadata ---
 
     def on_metadata(self, touched: set[str], now: int) -> None:
-        """Queues may have changed, and so have some topics, by id."""
+        """Creates and updates the coordinators for the present metadata. `touched` has the ids of changed topics."""
         if not self._replicated.is_loaded:
             return
         metadata, before = self._metadata(), self._declared
@@ -222,7 +230,10 @@ class QueueShard:
         return self._traces.unerased(topics) if self._replicated.has_replayed else topics
 
     def reports(self) -> Iterator[QueueReport]:
-        """The queues that are coordinated here. Their floors are those of an earlier call, unless all is committed."""
+        """Yields a report of each queue that is coordinated here.
+
+        While decisions are uncommitted, a report has the floors that an earlier call has computed.
+        """
         queues = {id_: each for id_, each in self.coordinators.items() if each.is_loaded and each.view is not None}
         committed, now = self.partition.high_watermark, self.partition.now
         if self._next_floors is not None and self._next_floors[0] <= committed:
@@ -288,7 +299,7 @@ class QueueShard:
         return [each for queue in queues for each in (*dict(queue.ledger.answers), *queue.take_waiting())]
 
     def on_tick(self, now: int) -> Decisions:
-        """Tells the coordinators the time. Those with something to do decide in their turn, and so this has nothing."""
+        """Tells the coordinators the time. Returns no decisions: those with work are marked busy, and decide later."""
         partition = self.partition
         if partition.high_watermark != self._committed or partition.high_watermark >= partition.log.end_offset:
             self._committed, self._committed_at = partition.high_watermark, now

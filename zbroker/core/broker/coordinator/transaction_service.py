@@ -1,7 +1,13 @@
-"""Requests of transactions: takes each to the partition of `__transactions` that has its id.
+"""Routes requests about transactions on one node to the coordinator of their transactional id.
 
-Clients ask the coordinator themselves. A node's own questions go to it wherever it is, and are repeated until they are
-answered. Never decides about a transaction; a node without `__transactions` does not import the code that does.
+The id decides which partition of `__transactions` has its state, and that partition's leader coordinates it. Clients
+send their requests to that node themselves. This module checks them against the metadata, and passes them to the shard.
+
+Nodes have *questions* for a coordinator too. A leader asks whether a transaction is open before it appends its first
+batch, and asks for the outcome of transactions that stay open for long. Such a question goes to the coordinator
+wherever it is, and is repeated until it is answered or `GIVE_UP_MS` are over.
+
+A `TransactionCoordinator` makes all decisions. A node without `__transactions` does not import that code.
 """
 
 from __future__ import annotations
@@ -154,7 +160,7 @@ class TransactionService(CoordinatorService["TransactionShard"]):
         return not transaction.partitions.keys() <= self._quorum.cluster_state.topics.keys()
 
     def list_transactions(self, to: RequestContext, request: messages.ListTransactions, now: int, _wall: int) -> None:
-        """The ids of one partition are asked for."""
+        """Answers with a page of the transactional ids of one partition of `__transactions`."""
 
         def decide(coordinator: TransactionCoordinator) -> messages.Reply:
             names, following = coordinator.page(request)
@@ -231,7 +237,8 @@ class TransactionService(CoordinatorService["TransactionShard"]):
     def check(self, question: CheckTransaction, on_answer: OnChecked, now: int) -> None:
         """Asks whether a first batch or a pending offset belongs to an open transaction, and calls back once.
 
-        A marker with the decision of the answer, or a higher one, voids it.
+        The answer is the lowest decision that can end the transaction. It is outdated once a marker with that decision,
+        or a higher one, has arrived.
         """
         transactional_id = question.transactional_id
 
@@ -266,7 +273,7 @@ class TransactionService(CoordinatorService["TransactionShard"]):
         self._send(asked, now)
 
     def _send(self, asked: _Asked, now: int) -> None:
-        """Asks, if the answer is overdue or the coordinator is another."""
+        """Sends a question, unless the present coordinator has got it within `REPEAT_MS`."""
         topic = self._quorum.cluster_state.topic_by_name(TRANSACTIONS_TOPIC)
         node = None if topic is None else topic.partitions[asked.message.partition].leader
         if node is not None and (node != asked.node or now >= asked.repeat_at):

@@ -1,4 +1,8 @@
-"""The check for records that do not fit their topic's schema."""
+"""Finds the topics whose schema has lately been violated at this node, and names the writers.
+
+Depending on the schema's mode, records that do not fit are refused or stored. Either way, the operator might not hear
+of a faulty writer otherwise. The table in `checks` makes these problems findings.
+"""
 
 from __future__ import annotations
 
