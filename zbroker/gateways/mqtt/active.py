@@ -2,6 +2,10 @@
 
 The regular work checks keep-alives and wills, expires sessions, and saves the snapshot. Changes of users and topics are
 applied to the open connections.
+
+The snapshot is saved at two rates. Changed sessions are saved every `SAVE_S`. Every `CHECKPOINT_S`, if there is
+anything new, a *checkpoint* also saves what a successor could rebuild from the log, such as backlogs and retained
+messages, and then the positions from which the successor has to read.
 """
 
 from __future__ import annotations
@@ -32,7 +36,10 @@ from zbroker.shared.security.rights import literal_patterns
 SAVE_S = 1.0
 CHECKPOINT_S = 10.0
 TIME_SAVE_S = 600.0
-"""How often an idle server saves the active time, while that counts for an absent session."""
+"""How often an idle server with absent sessions saves the *active time*.
+
+That is for how long the cluster has had an active MQTT server. Absent sessions expire by it, so a successor needs it.
+"""
 STANDBY_PORTS_MAX = 64
 DRAIN_S = 1.0
 """For how long a stopping server waits for the commit of the messages that it has read."""
@@ -163,7 +170,7 @@ class Active:
             if account in revoked:
                 connection.end(Refusal(Reason.NOT_AUTHORIZED, "its user was removed, or has a new password"))
             elif has_new_rights and link is not None and link.was_forbidden:
-                # Devices subscribe only when they connect. This reason gives the will its grace.
+                # Devices subscribe only when they connect. With this reason, the will waits for the device's return.
                 connection.end(Refusal(Reason.SHUTTING_DOWN, "its user has new rights; connect and subscribe again"))
 
     def counts(self) -> Counts:

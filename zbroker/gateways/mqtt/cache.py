@@ -1,4 +1,9 @@
-"""A dict that computes its missing values, and bounds its memory. Finding a known value calls no Python code."""
+"""Provides a dict that computes its missing values, and bounds its memory.
+
+For each message, the server looks up things such as the route, the subscribers and the rights of its MQTT topic. In a
+dict, finding a known value calls no Python code. But clients choose the MQTT topics, and may use ever new ones, so the
+dict is emptied when it has about `BYTES_MAX`. Its owner has to clear it when the computed values become outdated.
+"""
 
 from __future__ import annotations
 

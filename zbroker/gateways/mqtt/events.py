@@ -1,4 +1,9 @@
-"""The server's log and counters. No client can flood the log."""
+"""The server's log and counters. No client can flood the log.
+
+A device that is refused may try again many times a second, and thousands may do so at once. So in each `PERIOD_S`, a
+kind of event is logged once for each *subject*, such as a client or an MQTT topic, and for at most `LINES_MAX`
+subjects. The counters, which become the server's metrics, also count what is not logged.
+"""
 
 from __future__ import annotations
 

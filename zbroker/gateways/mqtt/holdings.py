@@ -5,6 +5,10 @@ lock out all others. So each amount is counted by *holder*, on three levels: the
 Beyond each limit lies a small *reserve*, which only holders with little may use.
 
 The total of each level is the sum of its parts, and a holder whose amount is zero has no entry.
+
+For example, a limit of 3,000 has a reserve of 300. Up to 3,000, everybody may have more. From there to 3,100, only a
+client that holds little may; up to 3,200, only one whose whole host holds little; and up to 3,300, only one whose whole
+user does. See `SMALL_PARTS` for what is little.
 """
 
 from __future__ import annotations
@@ -33,7 +37,10 @@ class Holdings:
         self.total = 0
         self._parts: dict[str, Holdings] = {}
         self._heap: list[tuple[int, str]] | None = None
-        """Made on demand. Each part has an entry with at least its total, negated."""
+        """Finds the largest part, and is made on demand. Its entries are (-total, name).
+
+        Each part has an entry with its total or more. Outdated entries are corrected when they reach the top.
+        """
 
     def add(self, holder: Holder, amount: int) -> None:
         """Adds to what a holder has. A negative amount takes away."""
@@ -68,7 +75,7 @@ class Holdings:
         """Returns the user who holds most, that user's largest host, and that host's largest client.
 
         Args:
-            suspect: is chosen among equals.
+            suspect: wins a tie on each level. It is usually the holder that asks for more.
         """
         found: Holder = ()
         node = self
@@ -138,14 +145,17 @@ class RankedHoldings(Holdings):
             del self._clients[holder[:2]]
 
     def median(self, suspect: Holder = ()) -> Holder:
-        """Returns the client of the largest host with whom its clients, largest first, reach half of its amount.
+        """Returns the median client of the largest user's largest host.
+
+        The host's clients are lined up, largest first. The median is the one at which the running sum reaches half of
+        the host's amount. With the amounts 100, 1, 1, ... of 5,001 clients, it is a client with 1.
 
         The largest client may be innocent, since a job with ever new client ids is many small clients. Whoever holds
         most of the host's amount covers the middle, with one id or with many. Among equal clients, the last to reach
         the amount is chosen.
 
         Args:
-            suspect: its user and its host are chosen among equals.
+            suspect: its user and its host win a tie for the largest.
         """
         host = self.largest(suspect)[:2]
         by_amount = self._clients[host]

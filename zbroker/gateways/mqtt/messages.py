@@ -1,4 +1,10 @@
-"""A message is a record: converts between MQTT's properties and a record's headers."""
+"""Converts between MQTT messages and the records that store them.
+
+The record's key is the MQTT topic, and its value is the payload. The QoS, the retain flag and MQTT's properties become
+headers whose names begin with `mqtt.`, and user properties become ordinary headers. A record without headers is a
+message with QoS 1. So any producer can write a record that reaches MQTT subscribers, and any consumer can read what
+devices have published.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +26,10 @@ PREFIX = "mqtt."
 QOS, RETAIN, EXPIRY, UTF8 = "mqtt.qos", "mqtt.retain", "mqtt.expiry", "mqtt.utf8"
 CONTENT_TYPE, RESPONSE_TOPIC, CORRELATION = "mqtt.content_type", "mqtt.response_topic", "mqtt.correlation"
 CLIENT, PACKET, WILL = "mqtt.client", "mqtt.packet", "mqtt.will"
-"""These three count only in the server's own batches."""
+"""The token of the publishing session, the packet id of a message with QoS 2, and the mark of a refused will.
+
+Any producer could set these headers, so they are trusted only in batches that an MQTT server has written.
+"""
 LATE = "mqtt.late"
 USER = "mqtt.user"
 ERROR, ORIGIN = "zbroker.error", "zbroker.topic"
@@ -81,7 +90,7 @@ class Message(msgspec.Struct, gc=False):
         return max(0, self.expiry - max(0, now - self.timestamp) // 1000)
 
     def has_expired(self, now: int) -> bool:
-        """Returns whether it is too late to send the message. An interval of 0 leaves it the second for its commit."""
+        """Returns whether it is too late to send the message. An interval of 0 counts as 1 s, for the commit."""
         return self.expiry is not None and now - self.timestamp >= max(self.expiry, 1) * 1000
 
 

@@ -1,4 +1,7 @@
-"""The keys and values of the table `_mqtt`. Values are MessagePack maps with a format number.
+"""Defines the keys and values of the table `_mqtt`, from which a new active server gets its predecessor's state.
+
+The table has the claim, the positions in the log, and a key for each saved session, shared subscription and retained
+message. Values are MessagePack maps with a format number. A field `place` is the name of a partition.
 
 Later versions must read these values: add only fields with a default, and add them at the end. A change that an older
 server would misread needs the next format number.

@@ -1,4 +1,9 @@
-"""The coroutines of one server, the errors that end them all, and queues that limit how many of them run."""
+"""Runs the coroutines of one MQTT server, and defines the errors with which the server ends on purpose.
+
+The server is pure, so its coroutines run on its `Host` and not on asyncio. A `ZBrokerError` that escapes from one of
+them ends the server. `JobQueues` limits how many coroutines of one kind run at a time, such as the logins of one host,
+or the reads of one partition. Its jobs and queues have nothing to do with zbroker's queues.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,8 @@
 """Decides what becomes of each new connection.
 
+Clients may connect to any node, but only the active server has the sessions. During a fail-over no server is active for
+a moment, and a refused client might wait long before it tries again. So a new connection depends on this server's role:
+
 ======================================== ==========================================================================
 this server                              the connection
 ======================================== ==========================================================================
@@ -8,6 +11,10 @@ is a standby that reaches the active one is relayed
 is neither yet                           waits for up to `HOLD_S`, which is sooner than a client's next attempt
 lacks a topic, or has waited in vain     is closed without a CONNACK
 ======================================== ==========================================================================
+
+A connection from a standby begins with a *line* (see `lines`), which names the relayed client or announces the
+standby's beats. It is never relayed again. Until its login, a connection is an `Arrival`, with limits on its time and
+its memory.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Finds the user of a CONNECT. Hosts take turns, so that guessing passwords delays only the guesser's own host."""
+"""Checks the user name and the password of a CONNECT, and finds the user as whom the client acts.
+
+Checking a password is slow by design, and the checks are done one by one. So each client host has a queue of its own,
+from which only `CHECKS_MAX` logins are under way at a time. A host that guesses passwords then mostly delays itself.
+
+A *guest* sends no user name, or one of the setting `anonymous_logins`. It needs no password, and acts as the user that
+the setting `anonymous` names. In a cluster without keys, nothing is checked.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,13 @@
-"""A standby's work: it copies bytes between its clients and the active server, also those of TLS."""
+"""Relays a standby's clients: copies their bytes to and from the active server, without decoding or decrypting them.
+
+Only the active server has sessions, and relaying lets a device connect to any node. The claim in the table `_mqtt` says
+which node is active. Each client gets a connection of its own to that server, its *upstream*, which begins with a line
+that names the client.
+
+On one further connection, the standby sends beats, and the active server answers them. New clients are relayed only
+while the answers come. All relays are closed when the claim changes or the answers stop for `SILENCE_MAX_S`, so that
+the clients connect again at once and need not wait for their keep-alive to expire.
+"""
 
 from __future__ import annotations
 
@@ -170,7 +179,11 @@ class Relays:
         on_end()
 
     def _close_all(self) -> None:
-        """Ends the beats first, so that the wills of the relayed clients get their grace."""
+        """Closes the connection of the beats, and then all relays.
+
+        In this order, the active server sees that the standby is the cause, and gives the clients time to return before
+        it publishes their wills.
+        """
         if self._beats is not None:
             self._beats.on_end()
         for client in list(self.upstreams):

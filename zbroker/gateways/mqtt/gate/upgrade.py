@@ -1,6 +1,10 @@
 """Answers the HTTP request with which a WebSocket begins, and decides which pages may connect.
 
 A browser lets any page open a WebSocket to any server in the visitor's LAN. It only tells the server the origin.
+
+So a foreign page could otherwise publish and subscribe through its visitor's browser. A request with an `Origin` header
+is accepted only if the setting `websocket_origins` lists that origin, or if the origin is the very IP address and port
+to which the client has connected. A request without the header comes from no browser, and is not checked.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from zbroker.gateways.mqtt.interfaces import Host, Receiver, Socket
 from zbroker.gateways.mqtt.wire.reasons import Refusal, malformed
 
 FRAMES_A_TURN = 128
-"""One read may have 10,000 frames. After so many, the other connections get a turn."""
+"""How many frames of one connection are decoded in a turn. One read may have 10,000, which would delay the others."""
 FRAME_BYTES = 16 << 10
 """The largest frame that is sent. paho copies the frame for each packet in it."""
 

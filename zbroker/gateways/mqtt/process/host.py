@@ -1,4 +1,8 @@
-"""The pure server's `Host` on an event loop."""
+"""Gives the pure MQTT server its clock, sockets, requests and log, on an asyncio event loop.
+
+The server itself does no I/O, so that the simulator can run it too. It asks a `Host` (see `interfaces`), and this
+module has the real one. Password checks and name lookups would block the loop, so they run on other threads.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""The users as whom clients act: their rights and their rates."""
+"""The users as whom clients act: their rights and their rates.
+
+All sessions of a user share one `Account`, so a change of the user applies to all of them at once. Rights are checked
+for each message, so the answers are cached until the users change. In a right, `%c` stands for the client id.
+
+A user's rate is a token bucket of bytes, which holds one second's worth. A message passes while the credit is not
+negative, and may overdraw it, so a message that is larger than the rate passes too.
+"""
 
 from __future__ import annotations
 

@@ -27,7 +27,7 @@ LARGE_MESSAGES = 16
 
 
 class Page(msgspec.Struct):
-    """How far the search for a subscription's retained messages has come.
+    """The retained messages that one step of a search has found for a new subscription, and where the search goes on.
 
     Attributes:
         after: the search goes on behind this MQTT topic; None at its end.

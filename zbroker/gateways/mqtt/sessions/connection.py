@@ -1,4 +1,15 @@
-"""One accepted client: reads its packets in order, waits when a limit says so, and ends the connection."""
+"""Reads and carries out the packets of one client that has logged in, and ends its connection.
+
+Packets are carried out in the order of their arrival. If one has to wait, as for a commit, for the user's rate or for
+memory, the connection is *blocked*: that packet and all later ones stay in `_unread`, and soon the socket is no longer
+read, which slows the client down. The keep-alive does not run meanwhile.
+
+The exception are *early packets*, which the client has sent before its CONNACK. Some clients send older messages only
+after the CONNACK, so the early packets may be held until those have passed; see `early`.
+
+When the connection ends, this module says whether the end is *doubted*: whether the server, a standby or the cluster
+may have caused it. `wills` then gives the client time to return, so that a healthy device is not reported as dead.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +54,7 @@ from zbroker.gateways.mqtt.wire.reasons import Reason, Refusal, protocol_error
 UNREAD_MAX = 64 << 10
 """While a connection waits, the socket is read up to here, so that the end of a quiet client is noticed.
 
-A larger packet needs a place in the intake.
+A larger packet first has to reserve its memory with `Intake`.
 """
 CHECK_S = 0.25
 """How often `on_tick` is called."""
@@ -96,7 +107,7 @@ class Connection:
         return self._parts.presence.open(connect, account, self._link, self.client)
 
     def note_relay(self, standby: Standby | None) -> None:
-        """Notes that a standby passes the connection on. None stands for one whose beats do not come."""
+        """Notes that a standby relays the connection. `standby` is None if this server gets no beats from it."""
         self._standby = standby
         self._is_doubted = standby is None
 

@@ -1,4 +1,9 @@
-"""Finds the limits that are nearly reached, and names who holds most of each. The node makes findings of that."""
+"""Finds the limits that are nearly reached, and names who holds most of each. The node makes findings of that.
+
+At a limit that all clients share, the server refuses clients, or gives up sessions or retained messages. A *crowding*
+warns the operator before that: it is a limit of which `CROWDED_PART` is used, with a sentence that names the *culprit*,
+the user, host or client that holds most.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,10 @@
 A connected client with room gets a message at once. Otherwise the message goes into the session's backlog, which is
 drained when the client has room again. The order is kept: a session first gets its unacknowledged messages again, then
 its backlog, and only then new messages as they come.
+
+A record is delivered only if it lies in the topic to which its key is routed, or is a refused will. Otherwise the right
+to write any one topic would be enough to send commands to all devices. About `turn_deliveries` deliveries are made in
+one turn, so that a large fan-out does not stop the server's heartbeats.
 """
 
 from __future__ import annotations

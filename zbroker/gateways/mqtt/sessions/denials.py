@@ -21,7 +21,7 @@ from zbroker.shared.security.rights import forbidden
 from zbroker.shared.topics import FORBIDDEN_TOPIC
 
 KEPT_S = 24 * 3600.0
-"""Many meters report once a day."""
+"""For how long a user is reported after its last forbidden message. Many meters report only once a day."""
 USERS_MAX = 1000
 REPORTED_MAX = 10
 TOPIC_SHOWN = 200

@@ -2,6 +2,10 @@
 
 paho for Python sends new messages as soon as TCP is connected, and those from its time offline only after the CONNACK.
 It numbers all of them in the order of publishing. So the early packets wait, and messages with lower ids pass them.
+
+For example, a device has queued the messages 7 and 8 while it was offline. It connects, sends the new message 9 before
+the CONNACK, and then 7 and 8. Stored in that order, an old value would be the newest. So 9 is an *early packet*, and is
+held until 8 has passed. If no older message comes, the connection releases the held packets after a short wait.
 """
 
 from __future__ import annotations

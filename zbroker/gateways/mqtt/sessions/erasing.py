@@ -3,6 +3,10 @@
 A waiting message is only an offset, so the log leaves it out. A retained message is a copy, and may be older than its
 topic's start. Its offset tells whether an erasure reaches it. That offset has no leader epoch, because a server whose
 log has diverged starts again, and applies the erasures before it reads on.
+
+The table `_mqtt` has such copies too, also in the earlier values of its keys. So after each erasure, the server makes a
+*checkpoint*, which saves all changed keys of the snapshot, and then has the table compacted. Only then does the
+snapshot name the erasure as done. The *followers* here are the server's readers of its partitions, and no replicas.
 """
 
 from __future__ import annotations

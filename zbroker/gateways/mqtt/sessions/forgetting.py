@@ -2,6 +2,11 @@
 
 The command writes a request into the table, and the active server replaces the request with its answer. A request is
 never carried out by a successor, to which all sessions look absent at first.
+
+The command asks twice. The first answer is a *preview* of what would be deleted. The second request carries that
+preview as the administrator's confirmation. It deletes only if the same server is still active, and spares sessions
+that were connected at the time of the preview or later. Only absent sessions are deleted. A retained message is deleted
+if it matches the request's filter.
 """
 
 from __future__ import annotations

@@ -1,4 +1,13 @@
-"""Finds the retained messages for new subscriptions, in steps, so that the server goes on answering meanwhile."""
+"""Finds the retained messages for new subscriptions, in steps, so that the server goes on answering meanwhile.
+
+A subscription to `#` may match 100,000 messages, and many clients may subscribe at once. So all sessions share a budget
+of work for each turn, and a session that finds it spent pauses until a later turn. A *page* has the messages that one
+step of the search has found, in the order of their MQTT topics.
+
+A listing also pauses in two cases in which it might send outdated values. One is that the server has not yet acted on
+the metadata that were announced when the listing began, which may have an erasure. The other is that the server's
+*lease* has run out: the time until which no other server can have become the active one.
+"""
 
 from __future__ import annotations
 

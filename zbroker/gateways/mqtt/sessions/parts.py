@@ -1,4 +1,8 @@
-"""Puts the parts of the active server's memory together."""
+"""Puts the parts of the active server's memory together.
+
+A take-over builds one `Parts`. The modules that need many of the parts, such as a connection and the code that saves
+and restores the snapshot, get this object instead of each part.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,8 @@ class Parts:
     """The active server's memory.
 
     Attributes:
-        time_offset: added to the run clock's time, it gives the snapshot's active time.
+        time_offset: added to the run clock's time, it gives the *active time*, in which the snapshot has its times:
+            for how many seconds the cluster has had an active MQTT server.
         erasure_ids: by topic, the last erasure whose records have left the table.
     """
 

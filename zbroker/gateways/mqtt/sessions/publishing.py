@@ -32,7 +32,11 @@ from zbroker.gateways.mqtt.wire.reasons import Reason, Refusal, protocol_error
 PROMPT_MS = 5
 """A client earns credit by sending sooner than this after its last acknowledgement, and loses it by sending later."""
 URGENT_CREDIT_MS = 200
-"""It takes 40 messages in a row, so a device that reports a few values at a time causes no further batches."""
+"""The credit from which a client's messages skip the writer's pause.
+
+Earning it takes at least 40 messages in a row, so a device that reports a few values at a time causes no further
+batches.
+"""
 CREDIT_MAX_MS = 400
 _ACK_KINDS = {1: PUBACK, 2: PUBREC}
 _PUBACK_HEAD = b"\x40\x02"

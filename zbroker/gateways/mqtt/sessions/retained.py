@@ -1,8 +1,20 @@
 """Keeps the newest retained message of each MQTT topic, within limits, and finds those that match a filter.
 
 MQTT gives these messages to every new subscription. Their MQTT topics are kept sorted, so a filter looks only at those
-that begin as it does. When their number or their bytes exceed a limit, the user that holds most gives up messages of
-its largest host, so that one faulty device cannot push out the others'.
+that begin as it does. A retained message with an empty payload *clears* its MQTT topic.
+
+The number and the bytes of all messages are limited, and one faulty device must not push out the messages of the
+others. So at a limit, the server takes the user that holds most, and that user's host that holds most. It lines up the
+host's clients, largest first, and chooses the *median* client: the one at which the running sum reaches half of the
+host's amount. That client loses the MQTT topic that it has added last. If this is the new message's own MQTT topic, the
+new message is not retained.
+
+The largest client would often be the wrong choice. Say that a host has a real device with 100 messages, and a script
+that has left one message under each of 5,000 client ids. The device is the largest client, but the median is one of the
+script's ids.
+
+Changes reach the snapshot at the next *checkpoint*. Here that is the server's save, every few seconds, of all changed
+keys and of its positions in the log. Until then, a successor would find the new messages in the log.
 
 `messages`, `_topics` and `owners` have the same MQTT topics, except while `apply` makes room.
 """
@@ -41,7 +53,12 @@ class Retained:
         self._topics: list[bytes] = []
         self._expiring: dict[bytes, None] = {}
         self._cleared: dict[bytes, Message] = {}
-        """The messages that have cleared an MQTT topic since the last checkpoint."""
+        """By MQTT topic, the message that has lately removed its retained message, without payload.
+
+        A refused will is stored in another topic than the other messages of its MQTT topic, so it can arrive here after
+        a newer message. The timestamp that is kept here stops such an old will from becoming the retained message of a
+        cleared MQTT topic. `tidy` forgets these entries.
+        """
 
     def apply(self, message: Message) -> None:
         """Takes a message with the retain flag. One that cannot be retained still removes the older message."""
@@ -75,12 +92,12 @@ class Retained:
             self._expiring[topic] = None
 
     def discard(self, topic: bytes) -> None:
-        """Removes a message that no record has cleared. The next checkpoint saves that."""
+        """Removes a message by the server's own decision, as when it has expired. The next checkpoint saves that."""
         self._remove(topic)
         self._saver.lagging[RETAINED_PREFIX + topic] = None
 
     def tidy(self, now: int) -> None:
-        """Removes the messages that have expired. It is called before each checkpoint."""
+        """Removes the expired messages, and forgets `_cleared`. It is called before each regular checkpoint."""
         for topic in [topic for topic in self._expiring if self.messages[topic].has_expired(now)]:
             self.discard(topic)
         self._cleared.clear()
@@ -116,7 +133,8 @@ class Retained:
         topic = message.topic
         size = message.size
         owners = self.owners
-        # A session is saved with the retained messages that it has in flight, so one must leave room for the rest.
+        # A session is saved as one record, together with the retained messages that it has in flight. So such a
+        # message must leave room for the rest of the session.
         if size > self._saver.writer.record_max // 2:
             return f"it has more than half the max_batch of the topic {STATE_TOPIC}; raise that setting"
         former = self.messages.get(topic)
@@ -141,7 +159,10 @@ class Retained:
         return ""
 
     def _exceeded_limit(self, uncounted_bytes: int) -> tuple[RankedHoldings, str] | None:
-        """Returns the holdings that are beyond their limit, and a clause that says so."""
+        """Returns the holdings that are beyond their limit, and a clause that says so; None if all fits.
+
+        `uncounted_bytes` is the size of an update, which `owners` does not count while room is made for it.
+        """
         counts, sizes = self.owners.counts, self.owners.sizes
         limits = self._limits
         if counts.total > limits.retained_messages:
@@ -152,7 +173,11 @@ class Retained:
 
 
 def _is_overtaken(message: Message, known: Message | None) -> bool:
-    """Returns whether a message is older than the known one. Only a refused will lies in another partition."""
+    """Returns whether a message is older than the one that is known for its MQTT topic.
+
+    The messages of one MQTT topic share a partition, and so come in order. Only refused wills are stored elsewhere. So
+    timestamps are compared only between a refused will and another message, and the will loses a tie.
+    """
     if known is None or message.is_refused_will == known.is_refused_will:
         return False
     return message.timestamp <= known.timestamp if message.is_refused_will else message.timestamp < known.timestamp

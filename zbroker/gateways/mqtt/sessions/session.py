@@ -23,7 +23,7 @@ from zbroker.gateways.mqtt.store.writer import Write
 from zbroker.gateways.mqtt.wire.decoding import NO_LOCAL, QOS_BITS, RETAIN_AS_PUBLISHED
 
 NAME_MAX = 200
-"""So many bytes of a client id tell holders apart."""
+"""A holder has only the first so many bytes of a client id, which may have 64 KiB."""
 PACKET_ID_MAX = 0xFFFF
 IDENTIFIERS_MAX = 32
 """Of one delivery. Thousands of a session's filters can match one MQTT topic, and each delivery is saved."""

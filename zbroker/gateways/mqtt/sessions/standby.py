@@ -1,4 +1,8 @@
-"""A standby as the active server sees it: a connection on which a beat comes several times a second.
+"""Receives a standby's beats in the active server, and tells whether that standby was running at some time.
+
+The beats come several times a second, on a connection of their own. A *gap* is a silence of at least `PAUSE_S`. `wills`
+asks before it publishes the will of a relayed client, so that the failure of a standby does not report all its devices
+as dead.
 
 A relayed connection also ends when its standby dies, freezes or is cut off. Only beats without a gap, before and after
 that end, show that the client itself was the cause.
@@ -39,7 +43,10 @@ class Standby:
         return self._clock.now() > self._heard_at + SILENCE_MAX_S
 
     def confirm(self, since: float, on_confirmed: Callable[[], None]) -> None:
-        """Calls a function once it is certain that the standby has been steady from a time until now."""
+        """Calls a function once the beats are known to have had no gap from the time `since` until now.
+
+        That takes two more beats. If there was a gap, or the beats end, the function is never called.
+        """
         if not self.is_gone:
             self._new.append((since, on_confirmed))
 
@@ -49,7 +56,8 @@ class Standby:
         if now - self._heard_at >= PAUSE_S:
             self._gap_at = now
         self._heard_at = now
-        # The first beat after a question may have been sent before the event, since it has another connection.
+        # The first beat after a call of `confirm` may have been sent before the client's connection ended, since the
+        # two connections are independent. So the second beat decides.
         answered, self._old, self._new = self._old, self._new, []
         for since, on_confirmed in answered:
             if self._gap_at < since:

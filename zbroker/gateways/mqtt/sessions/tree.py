@@ -1,4 +1,10 @@
-"""Finds the sessions that subscribe to an MQTT topic: a tree of filters, with a cache by MQTT topic."""
+"""Finds the sessions that subscribe to an MQTT topic: a tree of filters, with a cache by MQTT topic.
+
+Each level of a filter is a node, so `a/+/c` is the path `a`, `+`, `c`. A search follows the MQTT topic's own level and
+the wildcards at each step, and so does not look at unrelated filters. Its result has one merged subscription for each
+session that has the right to the MQTT topic. Devices publish to the same MQTT topics again and again, so results are
+cached. Every change of a subscription empties the cache.
+"""
 
 from __future__ import annotations
 

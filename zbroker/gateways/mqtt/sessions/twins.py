@@ -1,6 +1,11 @@
 """Notices two devices with one client id, which take the connection from each other again and again.
 
 A single take-over says nothing: a device that has lost its network, or has slept, takes over its own connection.
+
+In this module, a *take-over* is a new connection that ends a live one with the same client id, as MQTT requires. It has
+nothing to do with a standby that becomes active. If both devices reconnect by themselves, they do that for ever, and
+each sees only lost connections. So the server logs such *twins*, and lists them for `zbroker mqtt status`. It refuses
+neither of them.
 """
 
 from __future__ import annotations

@@ -65,7 +65,10 @@ class Follower:
         self._start = Position(0)
         self._last: Record | None = None
         self._before_own: tuple[Record | None, int] = None, -1
-        """The last record and the offset before the newest batch that was fetched before its commit was answered."""
+        """The last applied record, and the offset, in front of a batch of this server that a fetch has brought early.
+
+        A fetch can bring such a batch before the writer has its reply. Until then, `position` stays in front of it.
+        """
         self._epoch = NONE
         self._is_held = False
         self._is_paused = False

@@ -5,6 +5,9 @@ topic's schema is *set aside* in a topic for refused messages, and is acknowledg
 for another reason, or cannot be set aside, its write ends with an error.
 
 `size` counts each message from `append` until its write has ended, so that callers can stop reading from clients.
+
+The reader is called the partition's *follower*, and is no replica. It *applies* each committed record, which means that
+it passes the record on to the subscribers.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ from zbroker.shared.mqtt.routes import routed_topics
 from zbroker.shared.refused_topics import original_topic, refused_settings, refused_topic
 
 OPEN_ATTEMPTS = 50
-"""The nodes hear of a new topic one after the other."""
+"""How often the server tries to open a new topic for refused messages. The nodes hear of it one after the other."""
 
 
 class Partition(NamedTuple):

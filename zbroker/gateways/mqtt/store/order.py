@@ -1,7 +1,18 @@
 """Keeps each client's messages in the order of sending, although their partitions commit side by side.
 
+A client's MQTT topics may lie in different partitions. Say that it publishes `job/data` to partition A, and then
+`job/done` to partition B. If B commits first, subscribers would get `job/done` before the data. To *apply* a record is
+to pass it on to subscribers, which a *follower* does for each partition.
+
 Writing never waits. A partition's follower stops before a record until the client's earlier records in other partitions
 are applied. Those have arrived earlier, and each partition is written in the order of arrival, so no waits form a ring.
+
+A `Run` is a client's consecutive messages to one partition, and points to the client's run before it. A `Track` is one
+partition's state, with its *stops*: the offsets at which such runs begin. In the example, B stops at `job/done` until
+the run in A is applied.
+
+One slow partition must not hold up all others. So after `PATIENCE_S`, it counts as *stalled*, and the others give up
+the order with it until it has applied the overdue run.
 """
 
 from __future__ import annotations
@@ -16,11 +27,18 @@ from zbroker.gateways.mqtt.interfaces import Host
 PATIENCE_S = 1.0
 """A partition that holds up a committed record for so long is stalled. Nothing waits for it until it has caught up."""
 WAIT_MIN_S = 0.05
-"""Behind a stall, all records are late. The other partitions still get the time for a fetch."""
+"""The shortest wait.
+
+After a stall, the waiting records have used up their `PATIENCE_S`. The partitions that they wait for still get the time
+for a fetch before they count as stalled.
+"""
 STOPS_MAX = 10_000
-"""Of one partition. Only behind an open transaction can so many add up."""
+"""The most stops of one partition. Beyond it, the oldest is dropped. So many add up behind an open transaction."""
 SWEEP_MIN = 20_000
-"""So many clients keep their last run although it is applied, which saves making a run for each message."""
+"""Applied runs are removed from `Order.latest` only once it has at least so many clients.
+
+Until then, a client's next message to the same partition uses its last run again, which saves making a new one.
+"""
 
 
 class Run:

@@ -1,8 +1,12 @@
 """Decides whether a partition's writer pauses between two batches.
 
-A pause lets records share a flush. It saves nothing if the only record that it holds back is an answer, or the next
-value of a device that waits for each acknowledgement. Only a pause can show that, so the writer tries pauses first, and
-tries them again from time to time.
+During a pause, further records can arrive and share the next batch and its flush. But often only one record is on its
+way: the answer to a command, or the next value of a device that waits for each acknowledgement. A pause then only adds
+latency.
+
+The writer cannot tell these cases apart without pausing, so it begins with a *trial*. Once `TRIAL_PAUSES` pauses have
+each held back a single record, it omits pauses. A new trial begins with any batch of several records, and after
+`OMITTED_MAX` omitted pauses.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Creates the topics for refused and for forbidden messages, at the first such message."""
+"""Creates the topics for refused and for forbidden messages, at the first such message.
+
+A *refused* message does not fit the schema of its topic, and a *forbidden* one was published without the right. The
+server stores both kinds in topics of their own, because it acknowledges them, and nothing acknowledged may be lost.
+"""
 
 from __future__ import annotations
 

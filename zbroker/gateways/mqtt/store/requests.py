@@ -1,4 +1,9 @@
-"""Sends requests to the cluster until they are answered."""
+"""Sends requests to the cluster until they are answered.
+
+The MQTT server has to outlast a fail-over of the cluster's leaders, so its requests have no deadline. An error that may
+pass is logged, and the request is sent again. A missing or replaced topic is raised at once, since the caller has to
+deal with that.
+"""
 
 from __future__ import annotations
 

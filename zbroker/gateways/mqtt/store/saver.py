@@ -1,4 +1,13 @@
-"""Writes the snapshot: which keys have changed, and when each is saved.
+"""Writes the changed keys of the snapshot into the table `_mqtt`, each as soon as it is needed.
+
+Saving every change at once would cost a write for each message. So callers choose among three urgencies:
+
+- `save_now` is for a state that a client is about to be promised, as by a SUBACK. It is saved in the next round.
+- `changed` has the keys that are saved within about a second.
+- `lagging` has the keys whose changes a successor could rebuild from the log. They wait for the next checkpoint.
+
+A *checkpoint* here saves all these keys, and then the key `positions`, which says from where a successor reads the log.
+A *round* is one set of writes, and the next round begins only when it is committed.
 
 A value is encoded when it is written, so many changes cost one write. Keys that wait are written in the order of their
 arrival. So `positions`, which a checkpoint adds last, follows all keys that had changed before it.

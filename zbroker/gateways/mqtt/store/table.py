@@ -1,4 +1,9 @@
-"""A standby's copy of the table `_mqtt`, and the claim with which a server becomes the table's only writer.
+"""Keeps a standby's copy of the table `_mqtt`, and writes the claim with which the server becomes the active one.
+
+From the copy, a standby learns which server is active, and it already has the snapshot when it takes over. The claim is
+written by compare-and-set on the key `server`, with the next generation as its producer epoch. That fences the former
+server, so it cannot save over its successor's state. If the table has diverged from the copy, or compaction has removed
+tombstones that the copy has not seen, the table is read again from its start.
 
 It uses no `TableReader`, which stops at damaged records. A server has to start without them.
 """
