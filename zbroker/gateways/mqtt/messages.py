@@ -2,8 +2,8 @@
 
 The record's key is the MQTT topic, and its value is the payload. The QoS, the retain flag and MQTT's properties become
 headers whose names begin with `mqtt.`, and user properties become ordinary headers. A record without headers is a
-message with QoS 1. So any producer can write a record that reaches MQTT subscribers, and any consumer can read what
-devices have published.
+message with QoS 1. So an ordinary producer reaches MQTT subscribers by writing to a routed topic, and an ordinary
+consumer can read what devices have published.
 """
 
 from __future__ import annotations

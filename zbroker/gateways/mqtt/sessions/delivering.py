@@ -5,8 +5,8 @@ drained when the client has room again. The order is kept: a session first gets 
 its backlog, and only then new messages as they come.
 
 A record is delivered only if it lies in the topic to which its key is routed, or is a refused will. Otherwise the right
-to write any one topic would be enough to send commands to all devices. About `turn_deliveries` deliveries are made in
-one turn, so that a large fan-out does not stop the server's heartbeats.
+to write any one topic would be enough to send commands to all devices. After `turn_deliveries` deliveries, further new
+records wait for the next turn, so that a large fan-out does not stop the server's heartbeats.
 """
 
 from __future__ import annotations

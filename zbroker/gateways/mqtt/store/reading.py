@@ -3,8 +3,8 @@
 Retention may have deleted the wanted offsets, or they may be damaged. The server has to go on all the same, so `fetch`
 returns such a *gap* in place of an error, and the caller reports what is lost.
 
-*Loaded history* is old records that a load has written from a file. They are not new messages, so the callers that
-deliver to subscribers leave them out.
+*Loaded history* is records that were over an hour old when they were loaded from a file. They are not new messages, so
+the callers that deliver to subscribers leave them out.
 """
 
 from __future__ import annotations
