@@ -12,7 +12,7 @@ from uvicorn.protocols.http.h11_impl import H11Protocol
 from zbroker.base.system.readiness import LOOP_CONNECTIONS_MAX
 
 CONNECTIONS_MAX = min(512, LOOP_CONNECTIONS_MAX)
-"""Another one ends the oldest that has sent no whole request, so that idle ones shut nobody out."""
+"""The most connections. A further one ends an old one, by `_rank`, so that idle connections shut nobody out."""
 READ_BYTES = 4 << 10
 """What is parsed in one turn of the event loop. It can be a thousand headers, or chunks of a body."""
 HEAD_LINES_MAX = 200
@@ -47,7 +47,10 @@ class Connection(H11Protocol, asyncio.BufferedProtocol):
         super().on_response_complete()
 
     def _rank(self) -> tuple[bool, bool, int]:
-        """Those go first that are not being answered, and then those that do not read their answer."""
+        """Returns the connection's rank at the limit, where the lowest is ended.
+
+        Those without a whole request go first, then those that do not read their answer, and among equals the oldest.
+        """
         reads = self in _opening or not self.flow.write_paused
         return self.conn.their_state not in (h11.IDLE, h11.SEND_BODY), reads, self._number
 

@@ -16,7 +16,7 @@ from zbroker.base.heap import HeapKeeper
 from zbroker.gateways.http.connection import Connection
 
 REQUEST_HEAD_BYTES_MAX = 256 << 10
-"""An address has an offset for each of up to 4096 partitions."""
+"""The largest head of a request. A URL may have an offset for each of up to 4096 partitions."""
 STOP_S = 3
 SWITCH_INTERVAL_S = 0.001
 """How long the thread that decodes records may keep the event loop waiting."""

@@ -1,4 +1,10 @@
-"""The client with which the console and `zbroker web` fetch records."""
+"""Fetches a partition's records at any offset, for the console and the gateways.
+
+A consumer would read ahead and be pushed every new record, which is wasted on a request for a few records. So this
+client fetches only what is asked for. Deleted or damaged offsets come back as a chunk that names the problem and the
+offset to go on at. Decoding is left to the caller, which can do it on a thread. It stops at about `DECODED_BYTES_MAX`,
+since a small compressed batch can hold very many records.
+"""
 
 from __future__ import annotations
 

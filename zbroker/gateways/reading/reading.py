@@ -1,4 +1,7 @@
-"""Fetches side by side, and decodes records beside the event loop."""
+"""Provides what the readers of the gateways and the console share: concurrent fetches, and a thread that decodes.
+
+Decoding a fetch can take long, and on the event loop it would delay all other requests.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ from zbroker.protocol.messages import Topic
 T = TypeVar("T")
 
 TAIL_PARTITIONS_MAX = 512
-"""Each has a fetch that waits, and a node takes 1000 requests of a client at a time."""
+"""The most partitions whose ends one client follows. Each has a waiting fetch, and a node takes 1000 requests."""
 
 _decoder = ThreadPoolExecutor(1, "zbroker-console-records")
 

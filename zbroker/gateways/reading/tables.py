@@ -99,7 +99,7 @@ class CachedTable:
         self._lock = asyncio.Lock()
         self._uses = 0
         self._current_in_use = -1
-        """The number of the last use after which the copy was up to date."""
+        """The value of `_uses` at the last `get` that has brought the copy up to date."""
 
     async def get(self, key: bytes) -> Record | None:
         """Returns a key's record, as of some moment during the call. Until the caller waits, the copy is as of then."""

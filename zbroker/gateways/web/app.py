@@ -1,4 +1,12 @@
-"""The routes, and the checks that every request passes: a known name in `Host`, an allowed origin, and a login."""
+"""Routes the HTTP requests of `zbroker web`, answers those that read, and turns errors into responses.
+
+A request to the API passes three checks. Its `Host` must be a name of this server, so that a foreign page cannot reach
+it by pointing its own name here. If a browser has sent it, its origin must be allowed. And its credentials must give it
+a *login*, which is its user's clients of the cluster; only `/health` and `/openapi.json` need none. A path that is no
+route is looked up in the folder of `--static`.
+
+A *page* of records is one response of `/topics/NAME/records`, and a *stream* is the open response of `/events`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""Whether partitions can be read and written now. `/health` and the event `status` both get their answer here.
+"""Finds out whether partitions can be read and written now, for `/health` and for a stream's event `status`.
+
+A dashboard that gets no records has to know whether nothing happens or the cluster is down.
 
 Metadata alone cannot tell: without a majority of the nodes, they keep naming dead leaders. So each leader is asked for
 its partition's end, which it gives only after its in-sync replicas have answered.
@@ -40,7 +42,10 @@ def takes_writes(topic: Topic, number: int) -> bool:
 
 
 class Check(NamedTuple):
-    """Why partitions cannot serve, or else the offsets that a current stream has reached, by topic id and partition."""
+    """The result of a check. `reason` says why the partitions cannot serve, and is None if they can.
+
+    `ends` then has their end offsets, by topic id and partition. A stream is up to date once it has reached them.
+    """
 
     reason: Reason | None
     ends: dict[tuple[str, int], int]

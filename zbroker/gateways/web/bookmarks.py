@@ -7,6 +7,11 @@ scripts keep it across upgrades: every text that a release has written has to st
     bookmark = "p" (records sent | "end") [ "o" opened at ] { "_" hash of name, hash of topic id, { "." progress } }
     progress = [ position ] [ "s" snapshot's end ] [ "u" end ]
     position = offset [ "k" fingerprint [ "m" offsets since ] ] [ "l" epoch ] [ "r" excused below ]
+
+Each topic has one `progress` for each of its partitions, in order. The fingerprint and the epoch show whether the log
+still has the record that was read last. "Offsets since" counts the offsets that were passed behind that record. Below
+"excused below", compaction may remove tombstones that the reader has not read, since what they delete was gone when it
+began. A *snapshot* is the last value of each key, with which a reader may begin.
 """
 
 from __future__ import annotations
@@ -72,7 +77,8 @@ class Bookmark:
 
     Attributes:
         period: the times that the first request asked for. `-1h` would mean another time in each request.
-        passed_from: the end of a period that the reader leaves. Its positions have passed the records from then on.
+        passed_from: the end of the bookmark's former period, if the reader now goes on without an end. It has skipped
+            the records from that time on, so its positions have to go back to the first of them.
         opened_at: the time that `latest` means, in ms since the epoch, while a stream waits for a partition's leader.
         sent: how many records a stream with a limit has sent.
         is_finished: whether a stream has reached its end or its limit.

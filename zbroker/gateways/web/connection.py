@@ -1,4 +1,10 @@
-"""One client's connection: `http.connection` with time limits, and with the habits of devices and scripts."""
+"""Serves one HTTP connection of `zbroker web`, with time limits, and with tolerance for small devices and scripts.
+
+It extends `http.connection`, which is built on uvicorn and h11. A client that sends or reads too slowly is
+disconnected, since it holds memory and a file descriptor. Devices often bend HTTP: they send blank lines between
+requests, leave UTF-8 in URLs unescaped, or hang up right behind the body. Their readings are accepted all the same. But
+a body that is longer than its `Content-Length` is refused, because a cut value would be stored.
+"""
 
 from __future__ import annotations
 

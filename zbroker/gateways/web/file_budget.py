@@ -1,6 +1,11 @@
-"""Divides the open files between HTTP connections and the clients of the cluster. Pure.
+"""Divides the file descriptors of `zbroker web` between HTTP connections and its clients of the cluster. Pure.
 
-Each side has about half. Users with a request in progress may also borrow the files that no connection needs.
+Each logged-in user has clients of its own, and each client and each connection takes descriptors, here called *files*.
+If either side took them all, the other could not work. So half of the files, up to a maximum, are reserved for
+connections, and clients get the remainder.
+
+When that is not enough for the users that have requests in progress, their clients may *borrow* reserved files that the
+present connections do not need. The limit for connections is then lower, until those clients are closed.
 """
 
 from __future__ import annotations
@@ -11,7 +16,7 @@ from zbroker.base.system.readiness import LOOP_CONNECTIONS_MAX
 
 CONNECTIONS_MAX = 4096
 STREAMS_SHARE = 0.75
-"""Of the connections. The rest is left to requests that end."""
+"""The part of the connections that event streams may take. They stay open, and must leave room for other requests."""
 SPARE_CONNECTIONS = 8
 PROCESS_FILES = 12
 

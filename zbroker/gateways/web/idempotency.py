@@ -1,4 +1,16 @@
-"""Writes with an `Idempotency-Key`. A repeated request sends only the records that are known not to be stored."""
+"""Makes HTTP writes with the header `Idempotency-Key` safe to repeat.
+
+A client that gets no answer cannot know whether its records were stored, and sending them again could store them twice.
+So for each key, this module remembers one of three states for each record:
+
+- Stored: a repeated request gets the same partition and offset. Only if the topic was replaced and lacks the record is
+  it sent again.
+- Not stored: a repeated request sends the record again.
+- Unknown: the write may have been made. The record is never sent again, and the client gets an error that says so.
+
+A write goes on after its request has ended, and a repeated request waits for it. A key belongs to one user and one
+topic. Keys are only in this process's memory, so a restart or another `zbroker web` does not know them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""One user's clients of the cluster, and what the requests of that user share. Nothing is shared between users."""
+"""Holds a *login* of `zbroker web`: one user's clients of the cluster, and the caches that its requests share.
+
+Each request reaches the cluster with its own user's key, so that the nodes check the rights. Nothing is shared between
+users, so no cache can show one user what only another may read. A login has a client for reading, up to two producers,
+the metadata, copies of tables, each key's last value, and *tails*: the newest records of the partitions that its event
+streams follow.
+"""
 
 from __future__ import annotations
 

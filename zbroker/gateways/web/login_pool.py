@@ -1,8 +1,19 @@
 """Keeps the *logins* of `zbroker web`: each user's open clients of the cluster, which its requests share.
 
-Opening them takes handshakes, so a login is kept for a while after its last request. But each takes open files, which
-are limited. When a new user needs files, the login that has been idle for longest is closed. If all are busy, files are
-borrowed from those for connections. Failing that, the new user waits briefly, and is then refused.
+Opening them takes handshakes, so a login is kept for a while after its last request. But each client takes file
+descriptors, here called *files*, and the process has a limited number of them. Without a bound, many users would leave
+none for accepting HTTP connections. So `FileBudget` reserves up to half of the files for connections, and the others
+are the clients' share.
+
+When a new client does not fit into that share, `make_room` tries these steps in order:
+
+- It waits for the logins that are being closed.
+- It closes *idle* logins, which have no request in progress, the least recently used first.
+- It *borrows*: the client takes files that are reserved for connections, but that the present connections do not need.
+  The limit for connections is lower meanwhile. Each tick closes idle logins until the clients fit their share again.
+- It waits for a login to become idle. Once there has been no room for `FULL_WAIT_S`, it raises `Overloaded`.
+
+If the pool has no client at all, the new one is opened whatever the budget says.
 """
 
 from __future__ import annotations
@@ -20,7 +31,7 @@ from zbroker.shared.security.keys import KeyFile, KeyPair
 UNUSED_MAX_S = 600.0
 """For how long a login is kept without requests. A device that posts every few minutes needs no new handshakes."""
 IDLE_MAX = 128
-"""Logins without requests. This limit bounds threads and memory where files are plentiful."""
+"""How many idle logins `make_room` leaves open. This bounds threads and memory where files are plentiful."""
 FULL_WAIT_S = 1.0
 """Once all logins have been busy for so long, further users are refused without waiting."""
 POLL_S = 0.005
@@ -30,7 +41,8 @@ class LoginPool(KeyLogins[Login]):
     """Closes the login that has been idle for longest when another user needs its files.
 
     Args:
-        free_clients: returns how many more clients fit, with or without files that are borrowed from connections.
+        free_clients: returns how many more clients fit; the number is negative if there are too many. With the argument
+            True, it also counts the files that can be borrowed.
     """
 
     def __init__(
@@ -45,7 +57,10 @@ class LoginPool(KeyLogins[Login]):
         self._full_since: float | None = None
 
     def on_tick(self, in_use: Collection[Login | None], now: float) -> None:
-        """Closes the logins that have ended or expired, and has the busy logins checked."""
+        """Closes the logins that have ended or expired, and has the busy logins checked.
+
+        While files are borrowed, it also closes idle logins to give them back.
+        """
         super().on_tick(in_use, now)
         if idle := self._idle():
             self._full_since = None

@@ -1,4 +1,10 @@
-"""A page of a topic's records. Partitions are merged by time, and each keeps its own order."""
+"""Reads a *page*: the records of one response to `GET /topics/NAME/records`, and the bookmark for the next request.
+
+Partitions are merged by timestamp, and each keeps its own order. A record is taken only when the next match of every
+other partition is known, or that partition is at its end. A page ends at its limit of records, of bytes or of time,
+since a filter may match nothing for long. Each partition's `Cursor` moves only over records that were taken or are not
+wanted, so the next page misses none.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +38,7 @@ RECORD_BYTES = 256
 SEARCH_S = 5.0
 """After so long, a page ends with the matches that it has."""
 WHOLE_SEARCH_S = 30.0
-"""The same for CSV without `limit`, which is refused unless it is complete."""
+"""The time limit of the search for CSV without `limit`. Such a response is refused unless it is complete."""
 CSV_COLUMNS_MAX = 500
 
 

@@ -1,4 +1,8 @@
-"""The query of a request. A misspelt parameter is refused, because ignoring it would give other records than asked."""
+"""Parses the query parameters of a request, and turns those of a read into `Choices`: which records are wanted.
+
+A misspelt parameter is refused, because ignoring it would give other records than asked. A read is for a *page*, which
+is one response, or for a *stream* of server-sent events.
+"""
 
 from __future__ import annotations
 
@@ -152,7 +156,11 @@ def parse_choices(parameters: Parameters, default: Start, now_ms: int, limit_max
 
 
 def choose_period(choices: Choices, *, is_stream: bool) -> None:
-    """Sets the bookmark's period. A stream without an end has no period: it sends new records whatever their time."""
+    """Sets the bookmark's period. A stream without an end has no period: it sends new records whatever their time.
+
+    A bookmark whose period has an end keeps that period if the request has `until`. Otherwise the reader goes on beyond
+    the period, and `passed_from` makes it return to the later records that it has skipped.
+    """
     bookmark = choices.bookmark
     if bookmark.period.until == LATEST:
         start = ("time", bookmark.period.since) if bookmark.has_begun else choices.start

@@ -1,4 +1,6 @@
-"""The producer ids of closed logins, which the same users' next logins continue with a higher epoch.
+"""Keeps the producer ids of closed logins, so that the same user's next login continues them with a higher epoch.
+
+A *login* is one user's clients in `zbroker web`. When there are many users, logins are closed and opened often.
 
 A partition remembers each producer id for seven days. With a new id for each login, users who take turns would add
 an entry to the nodes' memory with every request.

@@ -1,4 +1,9 @@
-"""One request: its headers, parameters and body, and what it holds until it is answered."""
+"""One request: its headers, parameters and body, and what it holds until it is answered.
+
+A request keeps its user's clients, the *login*, from being closed, and its body counts towards the limit of memory.
+Both last until every `hold` is released. A write with an `Idempotency-Key` has a hold of its own, since it may go on
+after the response.
+"""
 
 from __future__ import annotations
 

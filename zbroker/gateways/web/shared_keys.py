@@ -1,8 +1,14 @@
-"""Last values of keys that are in several partitions. Pure.
+"""Decides which last values a reader gets for a key that is in several partitions. Pure.
+
+A reader that asks for last values gets each key's newest record from each partition. A dashboard then shows the value
+that came last, so an outdated one must not come last.
 
 A program may write a key to several partitions on purpose, and a key moves when partitions are added. Records do not
 tell which has happened. So a reader gets each partition's value, merged by timestamp, and the newest value comes last.
 A value is left out only if a move can explain it and it could otherwise remain as the key's last value.
+
+For example, a key has moved from partition 0 to the added partition 1, and was deleted there. Tombstones are not sent,
+so the old value in partition 0 would bring the key back. It is left out.
 """
 
 from __future__ import annotations
@@ -59,5 +65,5 @@ class SharedKeys:
 
 
 def merge_rank(entry: Entry) -> tuple[int, int]:
-    """Returns what decides which partition's next record comes first."""
+    """Returns a record's sort key in the merge of partitions. The next record with the lowest key is sent first."""
     return entry.record.timestamp, entry.record.partition

@@ -4,7 +4,7 @@ These values, the *snapshot*, are fixed when the request begins, so keys may cha
 end offset goes into the client's bookmark, so that a later request can deliver the remainder.
 
 After partitions were added, a key may have values in several of them. So all partitions' snapshots are taken together,
-and a value is left out if another partition has a newer one.
+and merged by timestamp. An outdated value that could still end up as the key's last is left out; see `shared_keys`.
 """
 
 from __future__ import annotations

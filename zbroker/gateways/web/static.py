@@ -1,4 +1,8 @@
-"""The owner's files, for `--static`. Nothing outside the folder, nothing hidden and no secret key is served."""
+"""Serves the files of the folder that `zbroker web --static` names, such as the pages of a dashboard.
+
+They need no login, and key files are easily left beside a page. So nothing outside the folder, nothing hidden and no
+file that looks like a secret key is served. Such a file is answered as if it were missing.
+"""
 
 from __future__ import annotations
 

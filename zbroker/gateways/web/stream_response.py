@@ -1,4 +1,10 @@
-"""The answer to `GET /events`: its status, the comments that keep it open, the event `status`, and its end."""
+"""Runs the HTTP response to `GET /events`, around the `Stream` that produces its records.
+
+A browser's `EventSource` gives up for good after an error status. So while the cluster is away, the response begins
+with status 200 all the same, and waits. Regular comment lines keep proxies from closing a quiet stream. If the client
+asks for it, the event `status` tells every few seconds whether the stream is up to date. The response ends when the
+stream does, the client leaves, or the server stops.
+"""
 
 from __future__ import annotations
 

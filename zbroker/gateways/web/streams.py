@@ -1,8 +1,14 @@
-"""One stream of server-sent events: an event for each record, whose id is the bookmark behind that record.
+"""Produces one client's stream of server-sent events, with an event for each record.
 
-A stream takes new records from the tails that it shares with the user's other streams. It fetches only what they do not
-have: its beginning, and whatever it has fallen behind by. While the cluster is away it waits, because `EventSource`
-gives up after an error status.
+An event's id is the bookmark behind its record. A browser sends the last id back when it reconnects, and so continues
+without a loss. Missing records are reported by an event `gap`, and no id beyond a gap is sent before that event.
+
+A *tail* fetches the newest records of a partition once for all streams of one user. A stream fetches only what the
+tails do not have: its beginning, and whatever it has fallen behind by. For each partition it has a *lane*, which here
+is its position, or *cursor*, together with the tail. A lane takes records from the tail only while it is *in step*: its
+position was checked against the log since the tail last met a gap. Otherwise the same offset might mean another record.
+
+While the cluster is away, the stream waits, because `EventSource` gives up after an error status.
 """
 
 from __future__ import annotations
@@ -33,7 +39,7 @@ from zbroker.protocol.messages import MetadataReply, Topic, TopicSchema
 Write = Callable[[bytes], Awaitable[None]]
 
 PARTITIONS_MAX = 256
-"""Each event's id has a position for each of them, and comes back as a header."""
+"""The most partitions of one stream. An event's id has a position for each, and has to fit into a request's header."""
 WRITE_BYTES = 256 << 10
 """A stream writes when it has so much, and reads on only once the connection has taken it."""
 READ_RECORDS_MAX = 2000

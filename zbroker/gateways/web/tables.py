@@ -1,4 +1,9 @@
-"""A table's keys, with HTTP's conditions (RFC 9110, section 13) as compare-and-set."""
+"""Writes a table's keys under HTTP's conditions `If-Match` and `If-None-Match` (RFC 9110, section 13).
+
+A key's *revision* is the offset of its newest record, and its ETag has that revision. A conditional write checks the
+condition against an up-to-date copy of the table, and then writes by compare-and-set on the revision that it has seen.
+If another client was faster, it checks again. So two clients cannot overwrite each other's changes unnoticed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Whom a request acts as.
+"""Decides as which user an HTTP request acts, and returns that user's *login*: its clients of the cluster.
+
+With HTTP Basic, the password is the user's secret key. The login connects with that key, so the nodes check the
+password and all rights, and `zbroker web` decides none itself.
 
 ======================= ================== ===================================
 the process has         the request has    it acts as

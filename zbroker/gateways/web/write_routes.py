@@ -1,4 +1,10 @@
-"""The routes that write to topics and tables."""
+"""The routes that write to topics and tables.
+
+`POST /topics/NAME` writes the body as one value, `POST /topics/NAME/records` writes many records, and `PUT` and
+`DELETE` on `/tables/NAME/KEY` change one key. Credentials are checked before the body is read. The user's clients, its
+*login*, are held only afterwards, so that a slow upload does not keep them open. With an `Idempotency-Key`, the write
+goes through `idempotency`, which makes it safe to repeat.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Posted records. All requests of one user share a producer, so records that come together travel in one batch."""
+"""Parses the records that a client posts, writes them, and returns an outcome for each.
+
+An outcome is a partition and an offset, or an error, so one malformed record does not fail the others. The requests of
+one user share a producer, so records that come together travel in one batch. Writes with an `Idempotency-Key`
+(`is_keyed`) share a second one, which keeps trying for longer. A *misfit* here is a record that the topic's schema has
+refused.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +53,7 @@ Outcome = PartitionOffset | ZBrokerError
 WRITES_MAX = 1000
 """Requests of one user that wait for their records to be committed, as they do above the user's rate."""
 PARSED_BYTES = 64 << 10
-"""Of a body, before other requests get a turn."""
+"""How much of a body is parsed in one piece, so that other requests are served in between."""
 INLINE_BYTES = 4 << 10
 """A body up to this size is parsed in less time than it takes to hand it to a thread."""
 
