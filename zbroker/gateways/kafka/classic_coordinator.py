@@ -1,8 +1,13 @@
-"""The classic groups of this gateway, and its membership in zbroker's groups of the same names.
+"""Coordinates the groups of Kafka's classic protocol in the gateway, and makes sure that only one gateway has each.
 
-While a classic group has members, the gateway holds zbroker's group (`core.groups.classic`) and commits for them.
-When the gateway dies or loses the group, they go on, here or elsewhere, with the ids and the generation that zbroker's
-group has kept.
+zbroker's nodes do not speak that protocol, so a gateway runs the rebalances itself (`ClassicGroup`). Two gateways must
+not do so for one group, or a partition could get two owners. So the gateway joins zbroker's group of the same name,
+which admits only one such member (`core.groups.classic`). This is called *holding* the group. The gateway counts as the
+holder until `SESSION_TIMEOUT` after it has sent its last answered heartbeat. It commits the members' offsets under that
+membership.
+
+Its heartbeats also store the members' ids and the generation in zbroker's group. When the gateway dies or loses the
+group, the members go on with these, here or at another gateway. A group that was stable needs no rebalance for that.
 """
 
 from __future__ import annotations

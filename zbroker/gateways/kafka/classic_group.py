@@ -37,9 +37,12 @@ Respond = Callable[[dict[str, Any]], None]
 INITIAL_DELAY = 0.1
 MEMBERS_MAX = 1000
 TAKEOVER_TIMEOUTS = 10.0, 300.0
-"""The session and the rebalance timeout of members whose own went with their gateway; the second is Kafka's default."""
+"""The session timeout and the rebalance timeout of members that are taken over from another gateway.
+
+Only that gateway knew the members' own timeouts. The second number is Kafka's default.
+"""
 RESUMED_SESSION_TIMEOUT = 45.0
-"""Their session timeout once they have gone on here, which may be for good. It is Kafka's default."""
+"""The session timeout of such a member after its first heartbeat here. It is Kafka's default."""
 
 
 class Join(msgspec.Struct, frozen=True, kw_only=True):

@@ -30,7 +30,10 @@ READ_AHEAD = 256 << 10
 PIPELINE_MAX, PIPELINE_BYTES = 128, 8 << 20
 """Produce requests of one connection that may wait for their leaders."""
 USER_PIPELINE_BYTES = 32 << 20
-"""Beyond so many, a user's connections have one each: one whose rate holds it up leaves memory to the others."""
+"""Once a user's waiting Produce requests have so many bytes, each of its connections may have only one.
+
+So a user whose rate holds its requests up leaves memory to the other users.
+"""
 GREETING_TIMEOUT, IDLE_TIMEOUT = 30.0, 600.0
 """Seconds for the login, and without progress afterwards."""
 EXPECTED_TIMEOUT = 3.0

@@ -1,4 +1,9 @@
-"""Kafka's error codes, and which of them stands for an error of zbroker."""
+"""Kafka's error codes, and which of them stands for an error of zbroker.
+
+Kafka's clients decide by the code alone whether they repeat a request, look for another broker, or give up. The code
+that makes them repeat depends on the type of the request. So callers pass it as `temporary`, and it is used for the
+errors that may pass and have no code of their own.
+"""
 
 from __future__ import annotations
 
@@ -164,16 +169,17 @@ def failure(error: Refusal, temporary: Code = Code.REQUEST_TIMED_OUT) -> dict[st
 
 
 def group_failure(error: Refusal) -> dict[str, Any]:
-    """The same for a request to a group's coordinator."""
+    """Returns the fields by which the response of a group's coordinator reports an error."""
     return failure(error, Code.COORDINATOR_NOT_AVAILABLE)
 
 
 def transaction_failure(
     error: Refusal, transactional_id: str, temporary: Code = Code.COORDINATOR_NOT_AVAILABLE
 ) -> dict[str, Any]:
-    """The same for a request in a transaction. Java, librdkafka and franz-go all repeat it on `temporary`.
+    """Returns the fields by which the response to a request in a transaction reports an error.
 
-    So that stands for every unknown outcome: on another code, a client may report a commit as failed.
+    Java, librdkafka and franz-go all repeat the request on the code `temporary`. So that code stands for every unknown
+    outcome: on another code, a client may report a commit as failed although it was made.
     """
     fields = failure(error, temporary)
     if isinstance(error, KafkaError):

@@ -1,4 +1,8 @@
-"""What the handlers of requests work with: the parts of the gateway, and one connection's state."""
+"""Defines the state with which the Kafka gateway's handlers work: the shared `Gateway`, and a connection's `Session`.
+
+All connections share one event loop. A node that runs the gateway as its child restarts it if it shows no sign of life
+on its standard output. So `Turns` spreads heavy work over the loop's turns, or moves it to a thread.
+"""
 
 from __future__ import annotations
 
@@ -192,7 +196,11 @@ class Session:
         return self.login
 
     def note_refusal(self, group: str, code: Code) -> None:
-        """Remembers that a member from an earlier connection is out, so that its positions may be from a lost time."""
+        """Notes a group's refusal of a member that has joined on an earlier connection.
+
+        If the group no longer knows the member, others may have read its partitions meanwhile. Its old positions must
+        then not be committed, so `lost_group` is set until it joins again.
+        """
         if code in (Code.UNKNOWN_MEMBER_ID, Code.ILLEGAL_GENERATION) and not self.has_joined:
             self.lost_group = group
         if self.lost_group == group or (code == Code.REBALANCE_IN_PROGRESS and not self.has_joined):

@@ -1,4 +1,10 @@
-"""Finds out whether this gateway reaches the cluster, and which other gateways answer."""
+"""Finds out whether this gateway reaches the cluster, and which other gateways answer.
+
+Kafka's clients connect to the brokers that the metadata name, so a gateway that does not answer has to be left out
+there. Each gateway therefore asks the others for their API versions twice a second. A gateway that has peers and
+reaches no controller for `CUT_OFF_AFTER` checks is *cut off*. It then closes its connections, so that its clients move
+to a gateway that can serve them.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Loops over what a client has sent, in time slices that leave the event loop to the other clients."""
+"""Loops over what a client has sent, in time slices that leave the event loop to the other clients.
+
+One request of Kafka's can name tens of thousands of partitions, and thousands of sockets can be ready at once. Handled
+in one turn, either would delay all other clients' heartbeats, and the node could take the gateway for one that hangs.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Turns Kafka's record batches into zbroker's and back. aiokafka and msgspec do it in compiled code."""
+"""Turns Kafka's record batches into zbroker's and back. aiokafka and msgspec do it in compiled code.
+
+The two formats encode records differently, so each record is decoded and encoded again, which is called *transcoding*.
+Offsets stay the same. A producer's batch is not trusted: it is checked, decompressed only up to a limit, and decoded in
+slices. Towards consumers, offsets without a record need a stand-in, or the consumer would not move past them: a control
+batch, or a batch without records.
+"""
 
 from __future__ import annotations
 

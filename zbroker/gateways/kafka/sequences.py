@@ -1,15 +1,21 @@
-"""Where the sequences of Kafka's idempotent producers need more than being passed on. Pure.
+"""Adapts the sequence numbers of Kafka's idempotent producers, and the error codes that they get. Pure.
 
-Kafka's sequences wrap to 0 after 2³¹ - 1, and zbroker's go on. A gateway that is new to a producer learns from the
-node's refusal how often they have wrapped.
+Three cases need more than passing a batch on. `unwrap` and `begin` are called before a batch is sent, and `settle` with
+its outcome.
 
-When a Kafka broker fails, all batches in flight fail together. Behind a gateway, later batches may reach the next
-leader, which finds a gap. Clients take that for lost records: they stop, or begin a new epoch and write batches twice.
-So after a batch that has to be repeated, those that were sent behind it get the same advice.
+Wrapping: Kafka's sequences wrap to 0 after 2³¹ - 1, and zbroker's go on. A gateway that is new to a producer learns
+from the node's refusal how often they have wrapped, and has the client repeat the batch.
 
-A partition that does not know a producer takes whatever sequence comes first. A batch must not pass for the first one
-while an earlier one may still arrive. With several gateways, that could be on its way through another. Clients repeat a
-batch only behind all earlier ones, so there it has to come twice.
+Batches behind a failure: when a Kafka broker fails, all batches in flight fail together. Behind a gateway, batch 5 may
+fail at the old leader while batch 6 reaches the new one, which finds a gap. Clients take that for lost records: they
+stop, or begin a new epoch and write batches twice. So after a batch that has to be repeated, those that were sent
+behind it also get a code on which the client repeats them.
+
+The first batch: a partition that does not know a producer can be told to take whatever sequence comes. If batch 6 were
+taken that way while batch 5 is still on its way, 5 could never be stored. So this is allowed only for a batch with no
+earlier one in flight or failed. With several gateways, an earlier one could be on its way through another gateway.
+There the batch is refused once, and allowed when it comes again, since clients repeat a batch only behind all earlier
+ones.
 """
 
 from __future__ import annotations

@@ -29,9 +29,13 @@ ERRORS = {
     REJECT: "rejected by a share consumer",
     GAP: "a share consumer found no record there",
 }
-"""Kafka would forget a gap. But each offset that goes out has a record, so its job is kept as a dead one."""
+"""The error that the queue stores for a job, by its outcome.
+
+A consumer acknowledges an offset as `GAP` if it has found no record there, and Kafka then forgets the offset. But this
+gateway hands out only offsets with records, so such a job is kept as a dead one.
+"""
 FAILURES_MAX = 100
-"""In one request, so that it fits into a head. The others are held until the next."""
+"""The most failed jobs in one `Work` request, whose size is limited. The others are reported in the next."""
 
 
 class _Lock(msgspec.Struct):

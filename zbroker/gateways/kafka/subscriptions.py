@@ -1,7 +1,15 @@
-"""What members of the consumer protocol (KIP-848) have subscribed to.
+"""Remembers what the members of Kafka's consumer protocol (KIP-848) have subscribed to, to complete their heartbeats.
 
-They send only the fields that have changed, and zbroker needs all of them with each change. They may also have a
-regular expression, whose topics change without a word from the member.
+The gateway turns each heartbeat of such a member into one of zbroker's. But Kafka's member sends only the fields that
+have changed, while zbroker's coordinator needs all of them with each change. For example, a member joins with the topic
+`orders` and the assignor `range`, and later sends only the topics `orders` and `returns`. Without this cache, the
+gateway could not repeat `range`. A member may also subscribe by a regular expression. The gateway matches that against
+the topics at each heartbeat, so that a new topic is added without a word from the member.
+
+The cache is only in this gateway's memory. It lacks a member after a restart, and after the member was dropped for its
+silence or for `MEMBERS_MAX`. An entry is outdated if the member has got a later epoch through another gateway. In these
+cases `can_complete` is False for a partial heartbeat, and the caller answers with an error that makes the member send
+all fields again.
 """
 
 from __future__ import annotations
@@ -20,12 +28,18 @@ from zbroker.protocol.frames import HEARTBEAT_MAX
 from zbroker.protocol.messages import NO_TOPICS, GroupHeartbeatReply, TopicPartitions
 
 SESSION_TIMEOUT = 45.0
-"""Seconds, as in Kafka: members cannot choose it, and need the time to find another gateway."""
+"""Seconds after which a silent member is out, as in Kafka. Members cannot choose it.
+
+It has to leave them the time to find another gateway.
+"""
 MEMBERS_MAX = 10_000
 BYTES_MAX, ITEM_BYTES = 128 << 20, 50
 """What all subscriptions together may take in memory, and about what one item of their lists takes."""
 REGEX_MAX, WIDE_CLASSES_MAX = 1000, 20
-"""Characters, and what may begin a class of Unicode. RE2 limits what it compiles, but not how long it parses."""
+"""The most characters of a regular expression, and the most Unicode classes or characters beyond ASCII in it.
+
+RE2 limits the size of what it compiles, but not how long it parses.
+"""
 ASSIGNORS: dict[str, Literal["sticky", "range"]] = {"uniform": "sticky", "range": "range"}
 
 _WIDE_CLASS = re.compile(r"\\[pP]|\\x\{|[^\x00-\x7f]")
@@ -46,7 +60,7 @@ class Subscription(msgspec.Struct):
     epoch: int = 0
     """The member's latest epoch that this gateway has seen."""
     owned: list[TopicPartitions] | None = None
-    """What it has last reported; None if it was sent another assignment since."""
+    """The partitions that the member has last reported as its own; None if it was sent another assignment since."""
     matches: dict[str, bool] = {}
     """Whether the topics that were known last match the expression."""
     size: int = 0

@@ -1,4 +1,9 @@
-"""What the requests that change topics have in common: one result for each element, and dry runs."""
+"""Provides what Kafka's requests that change topics have in common: a result for each element, and dry runs.
+
+CreateTopics, DeleteTopics, AlterConfigs and the like name many topics at once, and each of these *elements* succeeds or
+fails by itself. After the changes, the gateway fetches the metadata again, so that the client's next request sees them.
+With `validate_only`, a change is only checked.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Listing, describing and deleting groups. A group with native members is one of the consumer protocol."""
+"""Listing, describing and deleting groups. A group with native members is one of the consumer protocol.
+
+Kafka has two protocols for groups. The *consumer protocol* (KIP-848) works as zbroker's own groups do, so both are
+described from the node's data. A group of the *classic* protocol is *held* by one gateway, which runs its rebalances
+and knows its members best.
+"""
 
 from __future__ import annotations
 

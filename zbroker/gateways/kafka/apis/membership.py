@@ -1,4 +1,12 @@
-"""FindCoordinator, and the requests of members in both of Kafka's group protocols."""
+"""FindCoordinator, and the requests of members in both of Kafka's group protocols.
+
+In the *classic* protocol (JoinGroup, SyncGroup, Heartbeat, LeaveGroup), the members compute the assignment themselves.
+zbroker's nodes do not speak it, so one gateway *holds* such a group and acts as its coordinator; see
+`classic_coordinator`. FindCoordinator sends all members to that gateway.
+
+The *consumer protocol* (KIP-848) works as zbroker's own groups do. So each ConsumerGroupHeartbeat becomes a heartbeat
+to the node that coordinates the group, and any gateway can pass it on.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Committed offsets. They are those of zbroker's group of the same name, whichever protocol its members use."""
+"""Commits, fetches and deletes the offsets of Kafka's groups, which are those of zbroker's group of the same name.
+
+A commit must not come from a member that has lost its partitions. A member of the consumer protocol (KIP-848) is a
+member of zbroker's group, so the node checks its epoch. A member of a classic group is known only to the gateway that
+*holds* the group. That gateway checks the generation, and then commits under its own membership. A request does not say
+which protocol its member uses, so the first way may be tried before the second.
+"""
 
 from __future__ import annotations
 

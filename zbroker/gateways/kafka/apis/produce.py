@@ -1,6 +1,12 @@
-"""Produce. The gateway keeps nothing: it acknowledges a batch when the leader has.
+"""Answers Kafka's Produce: converts each batch to zbroker's format, and passes it to its partition's leader.
 
-A Kafka client has its own producer id and sequences, and repeats its requests itself. So there is no `PartitionWriter`.
+The gateway stores nothing, and acknowledges a batch only when the leader has. A Kafka client has its own producer id
+and sequences, and repeats its requests itself. So a batch is sent once, without a `PartitionWriter`, and an error
+becomes the code on which the client does the right thing; see `sequences`.
+
+The exception is `acks=0`, where the client never learns of an error. If a node is only busy, the gateway repeats such a
+batch itself, and holds the connection's later batches back to keep their order. After any other failure it closes the
+connection, as Kafka does.
 """
 
 from __future__ import annotations

@@ -1,4 +1,10 @@
-"""ShareFetch and ShareAcknowledge. Each becomes a `work` of the connection's share session."""
+"""Answers Kafka's ShareFetch and ShareAcknowledge (KIP-932) from a zbroker queue.
+
+A share group is the queue of the same name, and a connection's *share session* is one worker of that queue. Each
+request becomes a `Work` request to the queue's coordinator, or several if its outcomes do not fit into one. These
+report the consumer's acknowledgements as the outcomes of jobs, and for a ShareFetch the last one also leases new jobs.
+The jobs go back as Kafka's batches, with their attempt as the delivery count.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
 """The requests of a transactional producer to its coordinator. The gateway keeps nothing, so any gateway serves them.
 
 In Kafka's older protocol a client adds its partitions and groups itself, and keeps its epoch. In the newer one
-(KIP-890), which begins with Produce 12, TxnOffsetCommit 5 and EndTxn 5, writing adds them, and an end raises it.
+(KIP-890), which begins with Produce 12, TxnOffsetCommit 5 and EndTxn 5, a write adds its partition or group, and
+the end of each transaction raises the epoch.
 """
 
 from __future__ import annotations

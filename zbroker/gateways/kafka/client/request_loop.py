@@ -1,8 +1,13 @@
-"""The core of the gateway's client: takes calls to nodes, and hands back what arrives.
+"""Sends the Kafka gateway's requests to the nodes, and hands back their replies, the pushes and new metadata.
 
-Batches and fetches go to their partition's leader once, in order, as far as the node takes more requests. Kafka's
-clients repeat them, and only they know how. Every other call is an `AdminRequest`. A `work` is tried once too, since
-each try needs a number of its own. So is an end that keeps its epoch: a late copy would end the next transaction.
+A request with a partition as its target, such as a batch or a fetch, goes to the leader in the order of the calls, as
+fast as that node takes requests. It is sent only once: Kafka's clients repeat such requests, and only they know their
+sequences and positions. If the leader changes, the requests that are in flight fail at once, and the queued ones go to
+the new leader.
+
+Every other call is an `AdminRequest`, which finds its node and is repeated until its timeout. Two kinds are tried only
+once. One is a queue worker's `Work`, since each try needs a number of its own. The other is an `EndTransaction` that
+keeps the producer's epoch, since a late copy would end the next transaction.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The ends of the partitions that consumers wait at, as their leaders push them.
+"""Keeps the *tail* of a partition at whose end consumers wait: the newest batches that its leader has pushed.
 
 A fetch at the end of a partition costs the node nothing: it waits here. Pushed batches are kept for a moment, and are
 transcoded once for all consumers. Pushes may be lost. So `read` answers only what is known from a recent push, and
@@ -19,7 +19,7 @@ from zbroker.protocol.messages import FetchReply, Isolation, Push
 from zbroker.protocol.runs import Run
 
 FRESH = 1.5
-"""Seconds for which a push counts. Leaders send a beacon every half second."""
+"""Seconds for which the last push is trusted to tell the partition's end. Leaders send a beacon every half second."""
 UNUSED_MAX = 5.0
 """Seconds without a consumer at a partition's end after which its pushes are no longer wanted."""
 CACHE_BYTES = 16 << 20
@@ -79,7 +79,7 @@ class Tail:
         return found
 
     def not_transcoded(self, offset: int, max_bytes: int) -> list[TailBatch]:
-        """The batches that `read` would have to transcode. A caller who does that first can take turns with others."""
+        """Returns the batches that `read` would convert to Kafka's format, so that a caller can do that in steps."""
         return [batch for batch in self._from(offset, max_bytes) if not batch.is_transcoded]
 
     def _from(self, offset: int, max_bytes: int) -> Iterator[TailBatch]:
