@@ -18,7 +18,7 @@ from zbroker.gateways.plain.replies import is_final
 from zbroker.protocol.messages import Topic
 
 CONFIRMED_S = 10.0
-"""For how long a leader's answer holds, unless the port loses a connection."""
+"""For how long a leader that has answered is not probed again, unless the port loses a connection."""
 SILENT_S = 0.5
 PARTITIONS_SHOWN = 10
 

@@ -22,7 +22,7 @@ class ClusterLevel:
         self._level = 0
 
     async def is_reached(self) -> bool:
-        """Returns whether all ports know the new requests, and pieces."""
+        """Returns whether all ports know the newer requests, and can split a large write into several batches."""
         if self._level < PLAIN_LEVEL:
             found = (await self._own.run(ask(Status(), StatusReply))).cluster_feature_level
             self._level = max(self._level, found)

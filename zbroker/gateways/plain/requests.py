@@ -1,4 +1,9 @@
-"""What the frames of a request mean. Pure. Whatever they contain, only errors with a code are raised."""
+"""Parses the frames of a request to the plain port into a request object, and checks its limits. Pure.
+
+The first frame is a verb, and `_FORMS` shows what follows each. Options are frames such as `max=100`. In the *short
+form*, a record is a key and a value. The *long form* adds a frame with its timestamp, and one with its headers. Anybody
+can send anything, so whatever the frames contain, only a `ZBrokerError` is raised, whose sentence says what to send.
+"""
 
 from __future__ import annotations
 

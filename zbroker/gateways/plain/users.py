@@ -1,4 +1,6 @@
-"""Who may connect, and each user's client. The nodes check all rights.
+"""Knows which public keys may connect to the plain port, and gives each caller a client that acts as its user.
+
+The port sends requests with its own key and names the caller in them, so the nodes check all rights.
 
 Whatever the port keeps, it keeps under a `UserClient`. A user that changes gets a new client, so nothing that was
 fetched with former rights is served any more.

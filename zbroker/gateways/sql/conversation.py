@@ -1,4 +1,8 @@
-"""The messages of a client who has logged in, as the chapter "Message Flow" of PostgreSQL's manual orders them.
+"""Answers the messages of a client who has logged in, in the order of PostgreSQL's manual, chapter "Message Flow".
+
+It serves both the simple protocol (Query) and the extended one (Parse, Bind, Describe, Execute, Sync). A *portal* is
+PostgreSQL's word for a statement with its parameters, ready to run. A *command*, such as `begin` or `set`, is carried
+out here or by the session. Any other statement goes to the user's database as a question.
 
 A prepared statement is only its text, and is bound anew for each run. A portal keeps its result until that is fetched.
 A cursor is a portal that statements of SQL make and fetch.
@@ -39,7 +43,8 @@ Read = TypeVar("Read")
 
 @dataclass
 class _Statement:
-    """
+    """A prepared statement, or one statement of a simple query.
+
     Attributes:
         sql: of a `copy`, only its query.
         columns: those that the client was sent last.

@@ -44,7 +44,10 @@ class Result:
         """After a loss, the end of the message that the client has got in part."""
 
     def add(self, rows: bytes) -> None:
-        """Appends rows; no rows begin again. Raises `OSError` on a full disk, and `ValueError` after `close`."""
+        """Appends rows. Empty bytes discard the rows so far, because the statement runs again.
+
+        Raises `OSError` on a full disk, and `ValueError` after `close`.
+        """
         if not rows:
             self._rows.truncate(0)
             self._starts.clear()

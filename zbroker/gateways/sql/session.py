@@ -1,6 +1,9 @@
 """A connection's transaction, settings and temporary views, and the commands that change them.
 
 A transaction affects only the settings: each query sees the newest records.
+
+The port only reads, but drivers expect `begin`, `rollback` and savepoints to work. A temporary view has only a name and
+columns. It lets a tool look up a query's columns in the catalog, and cannot be queried.
 """
 
 from __future__ import annotations

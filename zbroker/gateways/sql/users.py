@@ -1,4 +1,9 @@
-"""Whom a connection acts as. The server's own key only tells which keys the nodes have, and whether they answer."""
+"""Checks the logins of `zbroker sql`, and returns the key with which a connection's queries run.
+
+A user's password is its secret key. It is right if a node accepts a client that connects with it. In a cluster without
+keys, no password is needed. The server's own key runs no query: it only finds out which keys the nodes have, and
+whether they answer.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Gives a result's columns the names that PostgreSQL gives them. `zbroker query` and views keep DuckDB's names."""
+"""Gives a result's columns the names that PostgreSQL gives them. `zbroker query` and views keep DuckDB's names.
+
+Clients of the SQL port look columns up by name, and the two databases name them differently. PostgreSQL calls an
+unnamed expression after its function, and folds an alias without quotes to lower case. DuckDB uses the expression's
+text, and keeps the case.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +48,11 @@ def _is_unnamed(item: Node) -> bool:
 def _folded_aliases(
     connection: duckdb.DuckDBPyConnection, columns: list[str], sql: str, nodes: Sequence[Node], outermost: Node
 ) -> dict[str, str]:
-    """Returns the aliases as PostgreSQL reads them. Of a name with and without quotes, only a second parse tells."""
+    """Returns the aliases as PostgreSQL reads them, by DuckDB's spelling.
+
+    The syntax tree does not say whether an alias had quotes. If the query has a name both with and without quotes, it
+    is parsed again with all unquoted text in lower case, and the two trees are compared.
+    """
     capitals = {name for name in columns if name != name.translate(_ASCII_LOWER)}
     capitals &= {alias for node in nodes for alias in _aliases_in(node)} if capitals else set()
     pieces = list(tokens(sql)) if capitals else []

@@ -1,4 +1,9 @@
-"""Gives each statement a connection on which it finds nothing of an earlier statement. A new one costs milliseconds."""
+"""Lends DuckDB connections to the statements of a user's database, and keeps a few to use them again.
+
+A new connection costs milliseconds, which matters for a dashboard's small queries. But a statement may leave temporary
+views, macros or a random seed behind, which would change the next statement's result. So a connection is used again
+only if its statement is known to have left nothing but the time zone. Any other is closed.
+"""
 
 from __future__ import annotations
 

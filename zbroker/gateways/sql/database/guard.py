@@ -1,5 +1,8 @@
 """Refuses every statement but one `select` that reads nothing except topics.
 
+Whoever can log in to the SQL port can send any SQL, and DuckDB has statements and functions that read files, show its
+settings, or change the tables that hold the topics' records.
+
 It looks at each node of DuckDB's own syntax tree, because DuckDB counts `with x as (insert …) select …` as a `select`.
 Two further layers do not depend on it: the database reaches no file and no network, and it has one user's records only.
 """

@@ -1,7 +1,8 @@
-"""Gives the writes to the copies memory that no query has taken.
+"""Raises DuckDB's memory limit while records are written into the copies of topics.
 
-DuckDB has one limit for a database, and gives the database up for good if a commit lacks memory. So the limit is
-higher for the moment of a write.
+DuckDB has one limit for a whole database, and gives the database up for good if a commit lacks memory. Running queries
+may have taken all of it. So the limit is `HEADROOM_BYTES` higher for the moment of a write. Afterwards it is lowered
+again, but DuckDB refuses a limit below the memory that is in use, so it may stay higher until a later write.
 """
 
 from __future__ import annotations

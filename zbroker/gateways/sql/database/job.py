@@ -1,4 +1,9 @@
-"""The work on one question, and the two ways in which it is stopped: by the client, or by its time limit."""
+"""The work on one question, and the two ways in which it is stopped: by the client, or by its time limit.
+
+A `Job` here is one statement at the SQL port, and has nothing to do with a queue's jobs. Cancelling only moves its
+deadline to the present. Code that waits checks the deadline every `POLL_S`, and a watchdog thread calls `interrupt` to
+end a statement that is running in DuckDB.
+"""
 
 from __future__ import annotations
 
@@ -67,7 +72,7 @@ class Job:
                 self._connection = None
 
     def interrupt(self) -> None:
-        """Ends the statement that DuckDB is running for the job. The next statement would run again."""
+        """Ends the statement that DuckDB is running for the job. It does not stop later ones, so call it repeatedly."""
         with self._lock:
             if self._connection is not None:
                 self._connection.interrupt()

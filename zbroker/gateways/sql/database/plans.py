@@ -1,7 +1,13 @@
 """Remembers how a query was rewritten and bound, for the later calls that differ from it only in their times.
 
-A plan has no record and no decision about a field's type. Each call finds the types again, and they are a part of the
-plan's key. The guard, the rights and the notes know nothing of plans.
+A dashboard sends the same query every few seconds, with new times in `where _timestamp between '…' and '…'`. Rewriting
+and binding it each time can take longer than running it. So a *plan* keeps the rewritten SQL as a template with gaps
+for these times, and the result's columns. It is not DuckDB's query plan.
+
+A plan holds no records. The rewritten SQL depends on the fields' types, so each call finds the types again, and they
+are a part of the plan's key. The check that a statement only reads, the check of the rights, and the notes for the user
+are also made for each call. A query whose plan fails runs again without it. The *keeper* is the one thread that changes
+the copies of topics and binds queries.
 """
 
 from __future__ import annotations
@@ -17,7 +23,7 @@ from zbroker.data.queries.statement import Node, literal
 
 BYTES_MAX = 4 << 20
 TIMES_MAX = 16
-"""Each time costs a search through the query."""
+"""The most times that a query with a plan may have. Each costs a search through the query's text."""
 _PLAN_BYTES = 1000
 _COLUMN_BYTES = 400
 """About what Python and DuckDB need beside the texts."""
