@@ -49,7 +49,8 @@ class Connection(H11Protocol, asyncio.BufferedProtocol):
     def _rank(self) -> tuple[bool, bool, int]:
         """Returns the connection's rank at the limit, where the lowest is ended.
 
-        Those without a whole request go first, then those that do not read their answer, and among equals the oldest.
+        Those without a whole request go first, then those that do not read their answer. Among equals, it is the one
+        whose last response, or else its opening, is longest ago.
         """
         reads = self in _opening or not self.flow.write_paused
         return self.conn.their_state not in (h11.IDLE, h11.SEND_BODY), reads, self._number

@@ -42,7 +42,10 @@ TAKEOVER_TIMEOUTS = 10.0, 300.0
 Only that gateway knew the members' own timeouts. The second number is Kafka's default.
 """
 RESUMED_SESSION_TIMEOUT = 45.0
-"""The session timeout of such a member after its first heartbeat here. It is Kafka's default."""
+"""The session timeout of such a member once it has sent a heartbeat to the stable group here.
+
+It may hold for good, since the member need not join again. It is Kafka's default.
+"""
 
 
 class Join(msgspec.Struct, frozen=True, kw_only=True):

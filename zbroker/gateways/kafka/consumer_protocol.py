@@ -1,4 +1,10 @@
-"""The subscriptions and assignments that classic consumers exchange as bytes. Every version begins like version 0."""
+"""Reads and writes the subscriptions and assignments that the consumers of a classic group exchange as bytes.
+
+In Kafka's classic protocol, the members compute the assignment, and the coordinator only passes these bytes on. The
+gateway still looks into them, for example to show zbroker's tools who reads which partition. It also makes such bytes
+for the members of other groups, when a Kafka tool describes them. Every version of the format begins like version 0, so
+only that is read.
+"""
 
 from __future__ import annotations
 

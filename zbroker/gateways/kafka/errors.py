@@ -2,7 +2,8 @@
 
 Kafka's clients decide by the code alone whether they repeat a request, look for another broker, or give up. The code
 that makes them repeat depends on the type of the request. So callers pass it as `temporary`, and it is used for the
-errors that may pass and have no code of their own.
+errors that may pass and have no code of their own. `COORDINATOR_NOT_AVAILABLE` replaces even such an error's own code,
+with a few exceptions; see `code_of`.
 """
 
 from __future__ import annotations

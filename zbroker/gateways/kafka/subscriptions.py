@@ -7,9 +7,9 @@ gateway could not repeat `range`. A member may also subscribe by a regular expre
 the topics at each heartbeat, so that a new topic is added without a word from the member.
 
 The cache is only in this gateway's memory. It lacks a member after a restart, and after the member was dropped for its
-silence or for `MEMBERS_MAX`. An entry is outdated if the member has got a later epoch through another gateway. In these
-cases `can_complete` is False for a partial heartbeat, and the caller answers with an error that makes the member send
-all fields again.
+silence, for a refused heartbeat or for `MEMBERS_MAX`. An entry is outdated if the member has got a later epoch through
+another gateway. In these cases `can_complete` is False for a partial heartbeat, and the caller answers with an error
+that makes the member send all fields again.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ The total of each level is the sum of its parts, and a holder whose amount is ze
 
 For example, a limit of 3,000 has a reserve of 300. Up to 3,000, everybody may have more. From there to 3,100, only a
 client that holds little may; up to 3,200, only one whose whole host holds little; and up to 3,300, only one whose whole
-user does. See `SMALL_PARTS` for what is little.
+user does. A limit that is counted only by user and host has two such sections. See `SMALL_PARTS` for what is little.
 """
 
 from __future__ import annotations

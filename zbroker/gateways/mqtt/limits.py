@@ -1,4 +1,8 @@
-"""The limits of a server. Tests lower them; users cannot change them."""
+"""The limits of a server. Tests lower them; users cannot change them.
+
+Most of them bound the memory that clients can make the server take. A *holder* is a user, a host or a client id. A
+limit that all clients share may have a small *reserve* beyond it, so that one faulty device cannot lock out the others.
+"""
 
 from __future__ import annotations
 
@@ -19,22 +23,22 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """What a connection may send before it is accepted."""
     login_seconds: float = 10.0
     uncommitted_messages: int = 100
-    """Of one client."""
+    """The messages of one client that may wait for their commit."""
     uncommitted_bytes: int = 64 * MIB
-    """Of all clients."""
+    """The bytes of all clients' messages that wait for their commit."""
     arriving_bytes: int = 64 * MIB
-    """Of all large packets that are not carried out yet."""
+    """The bytes of all large packets that are not carried out yet."""
     turn_deliveries: int = 25_000
-    """After so many, the event loop gets a turn. A server that sends no heartbeat for 3 s is replaced."""
+    """The deliveries after which a turn ends. A server that sends no heartbeat for 3 s is replaced."""
     unacknowledged: int = 1000
-    """Deliveries to one client."""
+    """The deliveries that one client may leave unacknowledged."""
     unsent_bytes: int = MIB
-    """Of one client."""
+    """The bytes that may wait to be sent to one client. Further messages go into its backlog."""
     backlog: int = 1000
     """The offsets that a session lists. Behind them, it has only a position."""
     saved_sessions: int = 20_000
     saved_bytes: int = 256 * MIB
-    """Of all saved sessions."""
+    """The bytes that all sessions may take in the snapshot."""
     subscriptions: int = 200_000
     subscription_bytes: int = 256 * MIB
     filter_levels: int = 200

@@ -1,9 +1,10 @@
 """Converts between MQTT messages and the records that store them.
 
 The record's key is the MQTT topic, and its value is the payload. The QoS, the retain flag and MQTT's properties become
-headers whose names begin with `mqtt.`, and user properties become ordinary headers. A record without headers is a
-message with QoS 1. So an ordinary producer reaches MQTT subscribers by writing to a routed topic, and an ordinary
-consumer can read what devices have published.
+headers whose names begin with `mqtt.`, and user properties become ordinary headers. A user property whose name begins
+with `mqtt.` is dropped. A retained message without payload gets the value None. A record without headers is a message
+with QoS 1. So an ordinary producer reaches MQTT subscribers by writing to a routed topic, and an ordinary consumer can
+read what devices have published.
 """
 
 from __future__ import annotations

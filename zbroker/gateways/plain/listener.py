@@ -1,4 +1,12 @@
-"""The port's ROUTER on the event loop, and the limits of its connections. Its parts are those of a node's ports."""
+"""Receives the plain port's requests on a ZeroMQ ROUTER socket, and sends the replies back.
+
+libzmq accepts connections and buffers whole messages by itself, so a faulty client could fill the port's memory or its
+file descriptors. `on_tick` therefore watches both, with the same classes as a node's ports, and closes connections. If
+the memory stays exceeded and there is no connection to close, the port ends.
+
+A ROUTER addresses each reply by the client's routing id. A client that chooses its own id could get another's replies,
+so its requests are refused. The exception is a port without keys, which takes an id that is long enough to be random.
+"""
 
 from __future__ import annotations
 

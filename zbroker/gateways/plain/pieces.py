@@ -1,14 +1,15 @@
 """Makes batches of the records in a plain port's request, and splits those that exceed the topic's `max_batch`. Pure.
 
-A *piece* is one such batch. A client repeats a request that has got no reply, perhaps at another node's port, and no
-record may be stored twice. The pieces have the ticket's producer id and epoch, and consecutive sequences. A partition's
-pieces are sent one after the other, and after a refusal its remaining pieces are not sent.
+Only a request with a ticket is split, and a *piece* is one of its batches. A client repeats a request that has got no
+reply, perhaps at another node's port, and no record may be stored twice. The pieces have the ticket's producer id and
+epoch, and consecutive sequences. A partition's pieces are sent one after the other, and after a refusal its remaining
+pieces are not sent, except in the case below.
 
 Every port finds the same pieces, so a leader recognises each piece of a repeated request.
 
 A leader remembers only a writer's last few batches, so it refuses the early pieces of a long repetition as out of
-order. If it then reports a later piece as a duplicate, the early ones must be stored too, and get the offset
-`FORGOTTEN`.
+order. The later pieces are sent all the same. If the leader then reports a later piece as a duplicate, the early ones
+must be stored too, and get the offset `FORGOTTEN`.
 """
 
 from __future__ import annotations

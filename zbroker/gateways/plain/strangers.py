@@ -1,4 +1,8 @@
-"""Logs the programs whose handshake fails. They get no answer, so nothing else tells their owners."""
+"""Logs the *strangers* of the plain port: programs whose ZeroMQ handshake fails.
+
+Such a program lacks the cluster's key, or uses a key at a port that takes none. It gets no answer and only seems to
+hang, so nothing but the log tells its owner what is wrong.
+"""
 
 from __future__ import annotations
 

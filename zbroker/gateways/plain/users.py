@@ -1,6 +1,7 @@
 """Knows which public keys may connect to the plain port, and gives each caller a client that acts as its user.
 
-The port sends requests with its own key and names the caller in them, so the nodes check all rights.
+The port sends requests with its own key. If it speaks CURVE, it names the caller in them. Otherwise it cannot tell
+callers apart, and all act as the port's own user. Either way, the nodes check the rights.
 
 Whatever the port keeps, it keeps under a `UserClient`. A user that changes gets a new client, so nothing that was
 fetched with former rights is served any more.

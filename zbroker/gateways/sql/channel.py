@@ -1,4 +1,9 @@
-"""The messages between the server and a user's database, which travel through the database's standard streams."""
+"""The messages between the server and a user's database, which travel through the database's standard streams.
+
+Each is MessagePack behind its length. The server sends `Start` once, and then an `Ask` for each question. Several
+questions can be under way at a time, so their messages have a `number`. A question's rows come back already encoded for
+the client, so the server need not decode them.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Finds the statements that drivers send around their queries, and that the server answers itself. Pure.
 
 PostgreSQL's drivers send `begin`, `set`, `show`, `deallocate` and the like, and expect PostgreSQL's answers. These
-*commands* concern the connection, so they do not go to the user's database as a query does. A command's *tag* is the
-text of the CommandComplete message that answers it.
+*commands* concern the connection, so they do not go to the user's database as a query does. Only a query inside one, as
+in `declare`, goes there. A command's *tag* is the text of the CommandComplete message that answers it.
 """
 
 from __future__ import annotations

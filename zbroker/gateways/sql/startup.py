@@ -1,4 +1,9 @@
-"""A new connection's messages up to its password: the request for TLS, and then the options or a cancellation."""
+"""Reads the first messages of a connection to the SQL port, up to its password.
+
+In PostgreSQL's protocol, a client may first ask for TLS, in the clear. Its next message either has its options, such as
+the user's name, or cancels the statement of another connection. The password is the user's secret key, so the port asks
+for it only over TLS or on loopback.
+"""
 
 from __future__ import annotations
 

@@ -2,8 +2,8 @@
 
 A request to the API passes three checks. Its `Host` must be a name of this server, so that a foreign page cannot reach
 it by pointing its own name here. If a browser has sent it, its origin must be allowed. And its credentials must give it
-a *login*, which is its user's clients of the cluster; only `/health` and `/openapi.json` need none. A path that is no
-route is looked up in the folder of `--static`.
+a *login*, which is its user's clients of the cluster; only `/health`, `/openapi.json` and the method OPTIONS need none.
+A path that is no route is looked up in the folder of `--static`.
 
 A *page* of records is one response of `/topics/NAME/records`, and a *stream* is the open response of `/events`.
 """

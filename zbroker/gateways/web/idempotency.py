@@ -9,7 +9,8 @@ So for each key, this module remembers one of three states for each record:
 - Unknown: the write may have been made. The record is never sent again, and the client gets an error that says so.
 
 A write goes on after its request has ended, and a repeated request waits for it. A key belongs to one user and one
-topic. Keys are only in this process's memory, so a restart or another `zbroker web` does not know them.
+topic. Keys are only in this process's memory, and only for `KEPT_S` after their last use. After that time, after a
+restart, or at another `zbroker web`, a repeated request is a new write.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 A key's *revision* is the offset of its newest record, and its ETag has that revision. A conditional write checks the
 condition against an up-to-date copy of the table, and then writes by compare-and-set on the revision that it has seen.
-If another client was faster, it checks again. So two clients cannot overwrite each other's changes unnoticed.
+If another client was faster, it checks again. So a client that sends the ETag which it has read in `If-Match` cannot
+overwrite another client's change. A write without a condition is not checked.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""Metadata, DescribeCluster, and the two requests of a login."""
+"""Answers the requests with which a Kafka client begins: Metadata, DescribeCluster, and the two of a SASL login.
+
+The metadata name gateways as the brokers. A partition's leader is the gateway of the node that leads it, or a stand-in
+for that gateway; see `brokers`. If the client and the setting `auto_create` both allow it, Metadata also creates the
+missing topics.
+
+Only a cluster with keys has logins, and only by the mechanism PLAIN. After a refused login, the connection is closed.
+"""
 
 from __future__ import annotations
 

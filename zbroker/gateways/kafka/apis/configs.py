@@ -1,4 +1,9 @@
-"""Describing the configs of topics, groups and brokers, and changing those of topics and groups."""
+"""Answers Kafka's DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
+
+A topic's configs are translated from and to its settings; see `topic_configs`. A group's configs are those of a share
+group, and so are settings of the queue with that name. A broker's configs can only be read. They are made up from the
+gateway's settings and the cluster's defaults for topics.
+"""
 
 from __future__ import annotations
 

@@ -5,8 +5,9 @@ and sequences, and repeats its requests itself. So a batch is sent once, without
 becomes the code on which the client does the right thing; see `sequences`.
 
 The exception is `acks=0`, where the client never learns of an error. If a node is only busy, the gateway repeats such a
-batch itself, and holds the connection's later batches back to keep their order. After any other failure it closes the
-connection, as Kafka does.
+batch itself, and holds the connection's later batches back to keep their order. It gives up after `TIMEOUT_MAX_MS`,
+unless only the user's rate holds the batch up. Then, and after any other failure, it closes the connection, as Kafka
+does.
 """
 
 from __future__ import annotations

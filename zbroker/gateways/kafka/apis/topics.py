@@ -1,4 +1,8 @@
-"""Creating, extending and deleting topics, and deleting records."""
+"""Answers Kafka's CreateTopics, CreatePartitions, DeleteTopics and DeleteRecords with zbroker's own requests.
+
+zbroker places replicas itself. So an assignment of replicas is accepted only if it names all brokers, and so leaves no
+choice. Kafka's configs for a new topic become the nearest settings; see `topic_configs`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The gateway's client of the cluster, for asyncio. There is one for each key, so that the nodes check the rights."""
+"""Sends the Kafka gateway's requests to the nodes with one user's key, and keeps the metadata that this user may see.
+
+There is one client for each key, so that the nodes check the rights. All connections of that user share it. It runs on
+asyncio: the calls of one turn go together to a `RequestLoop`, whose replies complete their futures. It also owns the
+user's *tails*: the newest batches that leaders have pushed for the partitions at whose ends consumers wait.
+"""
 
 from __future__ import annotations
 

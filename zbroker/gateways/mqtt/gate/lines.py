@@ -1,10 +1,13 @@
-"""The two lines that a standby sends to the active server, each at the beginning of a connection.
+"""Writes and reads the two lines with which a standby begins its connections to the active server.
 
-`PROXY` is version 1 of HAProxy's PROXY protocol, and precedes a client's bytes. `STANDBY` precedes the standby's beats,
-and names one or two of the standby's ports. By these, the active server tells apart standbys on one machine.
+A relayed connection comes from the standby's address, but the limits and the log need the client's. So the line `PROXY`
+precedes the client's bytes, and names the client. It is version 1 of HAProxy's PROXY protocol. The line `STANDBY`
+precedes the standby's beats. Both name a port of the standby, by which the active server tells apart standbys on one
+machine, and finds the beats that belong to a relayed connection. A `STANDBY` line may also name two ports.
 
-Behind the standby's own address, `PROXY` has `+` and the milliseconds for which the connection has waited. Servers up
-to 0.10 take any word there, and their standbys send no age.
+Behind the standby's own address, `PROXY` has `+` and the connection's *age*: the milliseconds for which it has waited.
+With the age, the active server notices an old connection whose client has connected again meanwhile. Servers up to 0.10
+take any word there, and their standbys send no age.
 """
 
 from __future__ import annotations

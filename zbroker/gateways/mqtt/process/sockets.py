@@ -1,4 +1,9 @@
-"""A TCP connection on the event loop, as the pure server's `Socket`."""
+"""Wraps a TCP connection on asyncio's event loop as the `Socket` that the pure MQTT server uses.
+
+The server sees only bytes and the connection's end, so that the simulator can replace this class. A connection to the
+TLS port begins unencrypted too, until the server calls `start_tls`: a standby's line may precede the handshake, and a
+standby relays its clients without decrypting. The receiver gets `on_end` at most once, and is not called after `close`.
+"""
 
 from __future__ import annotations
 

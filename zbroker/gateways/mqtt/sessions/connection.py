@@ -4,7 +4,7 @@ Packets are carried out in the order of their arrival. If one has to wait, as fo
 memory, the connection is *blocked*: that packet and all later ones stay in `_unread`, and soon the socket is no longer
 read, which slows the client down. The keep-alive does not run meanwhile.
 
-The exception are *early packets*, which the client has sent before its CONNACK. Some clients send older messages only
+The exception is *early packets*, which the client has sent before its CONNACK. Some clients send older messages only
 after the CONNACK, so the early packets may be held until those have passed; see `early`.
 
 When the connection ends, this module says whether the end is *doubted*: whether the server, a standby or the cluster

@@ -1,12 +1,12 @@
 """Adds and removes subscriptions, and keeps the members of shared subscriptions.
 
 A SUBSCRIBE is checked against the user's rights, and against the limits on the number and the memory of all
-subscriptions. At a limit, sessions that have been absent for days are given up first. If a persistent session's
+subscriptions. At a limit, sessions that have been absent for a week are given up first. If a persistent session's
 subscriptions change, the answer waits until they are saved, so that a fail-over cannot undo them.
 
 An ordinary subscription is entered in the `Tree`, which matches MQTT topics with filters. For `$share/NAME/FILTER`, the
-tree has one `Share` instead: a session of its own, which passes each message to one of its members. It exists while it
-has members, and has the highest QoS and the longest expiry among them.
+tree has one `Share` for each user instead: a session of its own, which passes each message to one of its members. It
+exists while it has members, and has the highest QoS and the longest expiry among them.
 """
 
 from __future__ import annotations

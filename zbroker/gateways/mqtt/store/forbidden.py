@@ -1,8 +1,9 @@
 """Stores messages that their user had no right to publish, in a topic that only administrators read.
 
 Before MQTT 5, a server cannot refuse a single message with QoS 1 or 2. It can only acknowledge it, and nothing
-acknowledged may be lost. A forbidden will is stored here too, since its client is gone. The topic is created at the
-first such message. If it cannot take a message, the write ends with an error, and the message is not acknowledged.
+acknowledged may be lost. A forbidden will is stored here too, since its client is gone. Other forbidden messages are
+dropped, and do not come here. The topic is created at the first such message. If it cannot take a message, the write
+ends with an error, and the message is not acknowledged.
 
 The server never reads that topic, so nothing in it can reach a subscriber. A message may be stored twice.
 """

@@ -33,7 +33,10 @@ After a stall, the waiting records have used up their `PATIENCE_S`. The partitio
 for a fetch before they count as stalled.
 """
 STOPS_MAX = 10_000
-"""The most stops of one partition. Beyond it, the oldest is dropped. So many add up behind an open transaction."""
+"""The most stops of one partition. Beyond it, the oldest is dropped.
+
+Only behind an open transaction can so many add up.
+"""
 SWEEP_MIN = 20_000
 """Applied runs are removed from `Order.latest` only once it has at least so many clients.
 

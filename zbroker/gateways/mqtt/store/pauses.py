@@ -5,8 +5,8 @@ way: the answer to a command, or the next value of a device that waits for each 
 latency.
 
 The writer cannot tell these cases apart without pausing, so it begins with a *trial*. Once `TRIAL_PAUSES` pauses have
-each held back a single record, it omits pauses. A new trial begins with any batch of several records, and after
-`OMITTED_MAX` omitted pauses.
+each held back a single record, it omits pauses, though at most `OMITTED_IN_A_ROW_MAX` in a row. A new trial begins with
+any batch of several records, and after `OMITTED_MAX` omitted pauses.
 """
 
 from __future__ import annotations

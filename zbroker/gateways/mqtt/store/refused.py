@@ -1,7 +1,8 @@
 """Creates the topics for refused and for forbidden messages, at the first such message.
 
-A *refused* message does not fit the schema of its topic, and a *forbidden* one was published without the right. The
-server stores both kinds in topics of their own, because it acknowledges them, and nothing acknowledged may be lost.
+A *refused* message does not fit the schema of its topic, and a *forbidden* one was published without the right. Nothing
+acknowledged may be lost, so the server stores refused messages in a topic of their own. It does the same with forbidden
+wills, and with the forbidden messages that it has to acknowledge: those with QoS 1 or 2 before MQTT 5.
 """
 
 from __future__ import annotations

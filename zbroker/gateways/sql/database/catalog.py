@@ -1,9 +1,10 @@
 """Answers the questions that tools ask about tables and columns, from a small database that has no records.
 
 Tools such as psql and Grafana find tables by querying PostgreSQL's catalog, as in `select relname from pg_class`. So
-this module imitates that catalog, with each topic that the user may read as a table. It fills in the topics for each
-question, and replaces the constructs of these tools that DuckDB lacks. Finding a topic's columns is *thorough* if it
-reads samples from all over the log, and not only the newest records.
+this module imitates that catalog, with each topic that the user may read as a table. zbroker's own topics appear only
+if the question names them. It fills in the topics for each question, and replaces the constructs of these tools that
+DuckDB lacks. Finding a topic's columns is *thorough* if it reads samples from all over the log, and not only the newest
+records.
 
 `catalog.sql` gives it the tables of PostgreSQL's catalog that the supported clients read, most of them empty. Only
 these questions are rewritten, and never a query of a topic.

@@ -1,8 +1,8 @@
 """Asks the nodes which topics a user may read. No answer is kept, so a revoked right ends access at once.
 
-The SQL port keeps copies of topics, and could answer a query from them without any fetch. So before each query, it
-sends a fetch at an offset that no log has. A node checks the right first, so `OffsetOutOfRange` means that the user may
-read the topic.
+The SQL port keeps copies of topics, and could answer a query from them without any fetch. So in a cluster with keys,
+each query first sends a fetch for each of its topics, at an offset that no log has. A node checks the right first, so
+`OffsetOutOfRange` means that the user may read the topic.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Writes a result's values as PostgreSQL does, in text or in binary. DuckDB does the work for each value."""
+"""Computes a query's result in DuckDB, and encodes its rows as PostgreSQL's messages, in text or in binary.
+
+Converting each value in Python would be slow. So the query is wrapped in SQL that turns each value into its bytes, with
+their length in front, and Python only joins these *cells* into messages. Only a binary `numeric` is converted in
+Python. In the tables of SQL below, `{0}` stands for the value.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The functions that tell a statement about its connection. DuckDB's own would tell about DuckDB."""
+"""Defines the SQL functions that tell a statement about its connection, such as `current_user` and `version()`.
+
+DuckDB's own functions of these names would tell about DuckDB, but clients expect their login and PostgreSQL's version.
+So temporary macros with the session's values replace them on the statement's DuckDB connection.
+"""
 
 from __future__ import annotations
 
