@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import socket
 import sys
 import time
@@ -265,13 +264,12 @@ def test_only_the_latest_times_are_kept(monkeypatch):
     assert [times.of(b"%d" % number) for number in range(1, 6)] == [0, 0, 3, 4, 5]
 
 
-def test_the_age_in_a_standbys_line_suits_released_servers_and_may_be_missing():
-    released = re.compile(rb"PROXY TCP[46] ([!-~]+) [!-~]+ ([0-9]{1,5}) ([0-9]{1,5})\r\n")
+def test_a_standbys_line_has_the_form_of_0_28():
     client = Address("fe80::7%eth0", 50123)
     line = lines.proxy_line(client, Address("fe80::1%eth0", 1883), 4.2)
-    assert released.fullmatch(line).groups() == (b"fe80::7%eth0", b"50123", b"1883")
-    assert lines.read_line(line) == (client, (1883,), len(line), 4.2)
-    assert lines.read_line(line.replace(b"+4200", b"")) == (client, (1883,), len(line) - 5, 0)
+    assert line == b"PROXY TCP6 fe80::7%eth0 fe80::1%eth0+4200 50123 1883\r\n"
+    assert lines.read_line(line) == (client, 1883, len(line), 4.2)
+    assert lines.read_line(line.replace(b"+4200", b"")) is None
 
 
 @pytest.mark.slow

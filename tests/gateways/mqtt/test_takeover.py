@@ -345,7 +345,7 @@ def test_no_old_offset_hides_the_records_of_another_topic_of_the_same_name(rig, 
 
 
 def test_only_a_node_may_name_a_clients_address(rig):
-    for line in (b"PROXY TCP4 10.0.1.9 10.0.0.1 5 1883\r\n", b"STANDBY 1883\r\n"):
+    for line in (b"PROXY TCP4 10.0.1.9 10.0.0.1+0 5 1883\r\n", b"STANDBY 1883\r\n"):
         client = rig.open()
         client.send(line + packets.connect("a"))
         assert (client.take(), client.is_closed) == ([], True)

@@ -130,15 +130,14 @@ class Active:
             connection.note_relay(self._standbys.get(via))
         return connection
 
-    def add_standby(self, socket: Socket, ports: tuple[int, ...]) -> bool:
+    def add_standby(self, socket: Socket, port: int) -> bool:
         """Takes the connection with a standby's beats, unless there are implausibly many. Returns whether it has."""
         if len(self._standbys) >= STANDBY_PORTS_MAX:
             return False
-        standby = Standby(socket, self.parts.clock)
-        for address in (Address(socket.peer.host, port) for port in ports):
-            if (former := self._standbys.get(address)) is not None and former is not standby:
-                former.on_end()
-            self._standbys[address] = standby
+        standby, address = Standby(socket, self.parts.clock), Address(socket.peer.host, port)
+        if (former := self._standbys.get(address)) is not None:
+            former.on_end()
+        self._standbys[address] = standby
         return True
 
     def on_directory_changed(self) -> None:

@@ -140,7 +140,7 @@ class Gate:
             if await self._relay_or_hold(arrival, may_relay=line is None):
                 return
             if line is not None and line.client is None:
-                self._add_standby(arrival, line.ports)
+                self._add_standby(arrival, line.port)
                 return
             if arrival.socket.is_tls_port:
                 arrival.start_tls()
@@ -174,7 +174,7 @@ class Gate:
         arrival.take(line.size)
         arrival.client = line.client or arrival.client
         arrival.made_at -= line.age
-        arrival.standby = Address(arrival.socket.peer.host, line.ports[0])
+        arrival.standby = Address(arrival.socket.peer.host, line.port)
         self._weigh(arrival)
         return line
 
@@ -208,8 +208,8 @@ class Gate:
     def _has_waited(self, arrival: Arrival) -> bool:
         return 1000 * self._age_of(arrival) >= WAIT_MIN_MS
 
-    def _add_standby(self, arrival: Arrival, ports: tuple[int, ...]) -> None:
-        if self.active is not None and not arrival.has_ended and self.active.add_standby(arrival.socket, ports):
+    def _add_standby(self, arrival: Arrival, port: int) -> None:
+        if self.active is not None and not arrival.has_ended and self.active.add_standby(arrival.socket, port):
             self._forget(arrival)
         else:
             self._close(arrival)

@@ -3,24 +3,22 @@
 A relayed connection comes from the standby's address, but the limits and the log need the client's. So the line `PROXY`
 precedes the client's bytes, and names the client. It is version 1 of HAProxy's PROXY protocol. The line `STANDBY`
 precedes the standby's beats. Both name a port of the standby, by which the active server tells apart standbys on one
-machine, and finds the beats that belong to a relayed connection. A `STANDBY` line may also name two ports.
+machine, and finds the beats that belong to a relayed connection.
 
 Behind the standby's own address, `PROXY` has `+` and the connection's *age*: the milliseconds for which it has waited.
-With the age, the active server notices an old connection whose client has connected again meanwhile. Servers up to 0.10
-take any word there, and their standbys send no age.
+With the age, the active server notices an old connection whose client has connected again meanwhile.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
 from typing import NamedTuple
 
 from zbroker.base.units import Address
 
 LINE_MAX = 200
-_PROXY = re.compile(rb"PROXY TCP[46] ([!-~]+) [!-~]+?(?:\+([0-9]{1,12}))? ([0-9]{1,5}) ([0-9]{1,5})\r\n")
-_STANDBY = re.compile(rb"STANDBY((?: [0-9]{1,5}){1,2})\r\n")
+_PROXY = re.compile(rb"PROXY TCP[46] ([!-~]+) [!-~]+\+([0-9]{1,12}) ([0-9]{1,5}) ([0-9]{1,5})\r\n")
+_STANDBY = re.compile(rb"STANDBY ([0-9]{1,5})\r\n")
 
 
 class Line(NamedTuple):
@@ -28,13 +26,13 @@ class Line(NamedTuple):
 
     Attributes:
         client: None in a `STANDBY` line.
-        ports: those of the standby.
+        port: that of the standby.
         size: the bytes of the line.
         age: the seconds since the client has made its connection.
     """
 
     client: Address | None
-    ports: tuple[int, ...]
+    port: int
     size: int
     age: float = 0.0
 
@@ -49,9 +47,9 @@ def proxy_line(client: Address, local: Address, age: float) -> bytes:
     return f"PROXY {family} {client.host} {local.host}+{round(age * 1000)} {client.port} {local.port}\r\n".encode()
 
 
-def standby_line(ports: Iterable[int]) -> bytes:
+def standby_line(port: int) -> bytes:
     """Returns the line that begins a standby's beats."""
-    return f"STANDBY {' '.join(map(str, ports))}\r\n".encode()
+    return f"STANDBY {port}\r\n".encode()
 
 
 def is_partial_line(data: bytes | bytearray) -> bool:
@@ -64,7 +62,7 @@ def is_partial_line(data: bytes | bytearray) -> bool:
 def read_line(data: bytes | bytearray) -> Line | None:
     """Returns the line with which some bytes begin; None if they have no whole and well-formed line."""
     if found := _PROXY.match(data, 0, LINE_MAX):
-        return Line(Address(found[1].decode(), int(found[3])), (int(found[4]),), found.end(), int(found[2] or 0) / 1000)
+        return Line(Address(found[1].decode(), int(found[3])), int(found[4]), found.end(), int(found[2]) / 1000)
     if found := _STANDBY.match(data, 0, LINE_MAX):
-        return Line(None, tuple(map(int, found[1].split())), found.end())
+        return Line(None, int(found[1]), found.end())
     return None

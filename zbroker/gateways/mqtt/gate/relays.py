@@ -132,7 +132,7 @@ class Relays:
                 await self._tasks.sleep(TICK_S)
                 continue
             beats = self._beats = _Beats(socket, self._clock)
-            socket.write(standby_line([self._port]))
+            socket.write(standby_line(self._port))
             while beats.is_open:
                 socket.write(BEAT)
                 await self._tasks.sleep(BEAT_S)
