@@ -52,11 +52,16 @@ def node(monkeypatch):
 
 
 def test_a_refusal_is_a_finding_from_its_thirtieth_second_until_the_server_serves(node):
-    finding = ("mqtt_not_serving", "hall accepts no MQTT clients: the topic mqtt does not exist", "zbroker mqtt init")
     assert node.run(29, NO_TOPIC) == []
-    assert node.run(1, NO_TOPIC) == [finding]
-    assert node.run(1, None) == [finding]
+    found = node.run(1, NO_TOPIC)
+    assert [code for code, *_ in found] == ["mqtt_not_serving"]
+    assert node.run(1, None) == found
     assert node.run(0.5, SERVING) == []
+
+
+def test_the_finding_of_a_refusal_names_the_cause_and_the_command(node):
+    finding = ("mqtt_not_serving", "hall accepts no MQTT clients: the topic mqtt does not exist", "zbroker mqtt init")
+    assert node.run(30, NO_TOPIC) == [finding]
 
 
 def test_an_empty_cluster_is_not_advised_to_spoil_its_restore(node):

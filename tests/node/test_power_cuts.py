@@ -48,7 +48,7 @@ def stored(node, topic):
 
 def losses(node):
     with Admin(node.servers) as admin:
-        return [finding.sentence for finding in admin.cluster().findings if finding.code.startswith("records_")]
+        return [finding for finding in admin.cluster().findings if finding.code.startswith("records_")]
 
 
 def write_until_the_power_goes(node, disk, topic, rng):
@@ -189,7 +189,7 @@ def test_records_that_are_only_in_the_journal_are_shown_and_its_damage_is_a_find
         (disk.folder / "lost").rename(topic / "0")
         intact = shown_values(journal.parent)
         node.start()
-        wait_for(lambda: "the damaged journal" in str(losses(node)), 30, "the finding")
+        wait_for(lambda: any("the damaged journal" in one.sentence for one in losses(node)), 30, "the finding")
         assert shown_values(node.data / "set-aside") == intact
         shutil.rmtree(node.data / "set-aside")
-        wait_for(lambda: "the damaged journal" not in str(losses(node)), 30, "the end of the finding")
+        wait_for(lambda: all(one.code != "records_set_aside" for one in losses(node)), 30, "the end of the finding")

@@ -115,7 +115,7 @@ def test_size_deletes_in_spite_of_a_hold_and_the_loss_is_a_finding():
     assert site.starts(3) == {3}
     site.work(max_jobs=1, max_wait=1000)
     site.cluster.run(2)
-    assert "has lost 3 jobs" in site.findings()["queue_lost_jobs"].sentence
+    assert site.findings()["queue_lost_jobs"].count == 3
 
 
 @pytest.mark.slow

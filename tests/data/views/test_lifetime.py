@@ -85,7 +85,7 @@ def noted(site):
 
 
 def findings(admin):
-    return {one.subject: one.sentence for one in admin.cluster().findings if one.code == "view_failing"}
+    return {one.subject: one for one in admin.cluster().findings if one.code == "view_failing"}
 
 
 def not_current(admin):
@@ -247,7 +247,7 @@ def test_the_views_go_on_when_a_full_disk_has_room_again(site, start, state_fold
         filler.write_bytes(bytes(64 << 20))
     count = 2 * cache.CHECKPOINT_BYTES // 3 // 1000
     site.send(*({"text": os.urandom(1000).hex()} for _ in range(count)))
-    sentence = wait_until(lambda: findings(site.admin).get(site.v), "the finding")
+    sentence = wait_until(lambda: findings(site.admin).get(site.v), "the finding").sentence
     assert f"cannot be written to {state_folder / 'columns'} (less than a tenth" in sentence
     site.send({"n": 2})
     filler.unlink()
@@ -361,7 +361,7 @@ def test_a_node_restarts_a_hung_worker(tmp_path):
         wait_until(lambda: admin.describe_service("views")[0].age > 8, "a sign of life")
         os.kill(admin.describe_service("views")[0].pid, signal.SIGSTOP)
         producer.send("t", b"{}").result(PATIENCE)
-        assert "its worker hangs" in wait_until(lambda: findings(admin), "the finding")["v"]
+        assert wait_until(lambda: findings(admin), "the finding")["v"].lacks_worker
         wait_until(lambda: admin.describe_service("views")[0].restarts, "the restart")
         wait_until(lambda: rows_of(node.servers, "v") == [{"n": 1}] and not not_current(admin))
         assert admin.describe_service("views")[0].last_exit == "hung, and was ended"

@@ -14,7 +14,8 @@ from zbroker.core.metadata.controller import node_removal, partition_leaders
 from zbroker.core.metadata.health.checks import CLUSTER_CHECKS, NODE_CHECKS, run_checks
 from zbroker.core.metadata.health.cluster_checks import ClusterFacts
 from zbroker.core.metadata.health.fault_tolerance import fault_tolerance
-from zbroker.core.metadata.health.node_checks import DuplicateName, NodeFacts, OtherClusterNode
+from zbroker.core.metadata.health.node_checks import DuplicateName, NodeFacts, OtherClusterNode, TopicViolations
+from zbroker.core.metadata.health.queue_report import QueueReport
 from zbroker.core.metadata.records import ClusterCreated, NodeFenced, NodeRegistered
 from zbroker.core.metadata.rollback_protection import FORGOTTEN
 from zbroker.core.metadata.state import ClusterState
@@ -241,3 +242,17 @@ def test_a_node_is_forgotten_once_nothing_hangs_on_it() -> None:
     apply(state, node_removal.forget_node(state, "d"))
     assert sorted(state.nodes) == ["a", "b", "c"]
     assert state.disk_tokens["disk-d"] == FORGOTTEN
+
+
+@pytest.mark.parametrize(
+    ("facts", "words"),
+    [
+        ({"missing_views": ["v"]}, "the view v is not up to date: its worker hangs"),
+        ({"queues": [QueueReport(queue_id="id", name="q", jobs={}, lost=3, lost_ago=0)]}, "'q' has lost 3 jobs"),
+        ({"schema_violations": [TopicViolations("t", False, 1, [])]}, "not fit the schema of t"),
+    ],
+    ids=["view_failing", "queue_lost_jobs", "schema_violations"],
+)
+def test_a_sentence_names_the_subject_and_what_is_wrong(facts: dict[str, Any], words: str) -> None:
+    (finding,) = run_checks(NODE_CHECKS, NodeFacts(node="a", **facts))
+    assert words in finding.sentence
