@@ -1,4 +1,9 @@
-"""Futures of an event loop that the client's thread can complete."""
+"""Lets the client's thread wake asyncio tasks that wait for it.
+
+The client's thread owns the sockets, so it learns first that a reply has arrived. An asyncio future may only be
+completed in its event loop's thread, and waking that loop costs a system call. So completions are queued, and all that
+are waiting share one wake-up. "Bridge" here means this link between the threads, not a process that copies records.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +25,7 @@ async def wait_in_time(future: asyncio.Future[None], seconds: float | None) -> b
 
 
 def task_waiter() -> Waiter:
-    """Waits that let the loop run others."""
+    """Returns a `Waiter` for asyncio, whose waits let the event loop run other tasks."""
     return Waiter(asyncio.current_task, Bridge().future, wait_in_time)
 
 

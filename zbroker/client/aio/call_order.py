@@ -1,7 +1,14 @@
-"""Lets the calls of asyncio tasks go on in the order in which they began.
+"""Keeps the records of an `AsyncProducer` in the order in which their `send` calls began.
+
+With `asyncio.gather(send(a), send(b))`, the call for `a` may have to wait because the producer's buffer is full. If `b`
+then found room first, it would overtake `a` in the log. So a call that has to wait joins its topic's *line*, which is a
+first-in, first-out queue, and so does every call for that topic that begins meanwhile. Only the first call of a line
+runs its `in_order` block. A call leaves the line when it ends or is cancelled, and an empty line is deleted.
 
 `asyncio.Lock` is fair too, but it belongs to one event loop, and it admits only one waiting call in each iteration of
-the loop. A busy loop would then get new calls faster than it finishes the waiting calls.
+the loop. A busy loop would then get new calls faster than it finishes the waiting calls. Here up to `WAKE_MAX` calls
+are woken at once. The loop runs them in order, and each usually finishes without waiting, so that the next is first by
+the time that it runs. A woken call that is not first yet waits again.
 """
 
 from __future__ import annotations
@@ -63,7 +70,7 @@ class CallOrder:
 
 
 def _wake_next(line: _Line) -> None:
-    """Wakes the first calls, unless the first is awake. The loop runs them in this order, and most do not wait."""
+    """Wakes up to `WAKE_MAX` calls at the front of a line, unless the first was woken already."""
     if next(iter(line.values())).done():
         return
     for future in islice(line.values(), WAKE_MAX):

@@ -1,6 +1,8 @@
-"""`AsyncConsumer`: records out of topics, for one task at a time.
+"""Provides `AsyncConsumer`, the consumer for asyncio.
 
-Awaits what `BaseConsumer` does: it waits without holding up its loop. Any event loop will do; never polls a socket.
+`BaseConsumer` has the logic, as coroutines, and this class awaits them. The client's thread owns the sockets, so any
+event loop will do. While records are available, no call has to wait, and other tasks would never run. So the consumer
+yields to the event loop when `LOOP_SLICE` has passed.
 """
 
 from __future__ import annotations
@@ -32,9 +34,9 @@ class AsyncConsumer(BaseConsumer[Value]):
     _cursor = NO_RECORDS
     """The records of the batch that an iteration is at."""
     _is_in_run = False
-    """Whether that batch is a run. Other tasks may have their turn between any two of the batches that it joins."""
+    """Whether that batch is a run of many small batches. It may take long, so the time is checked at each record."""
     _yield_at = 0.0
-    """When the loop is to run others, though there are records."""
+    """When to yield to the event loop next, even if records are available."""
 
     async def poll(self, timeout: float | None = 1.0, max_records: int = MAX_RECORDS) -> list[Record[Value]]:
         """Returns the next records, like `Consumer.poll`. Cancelling the call does not skip any records."""
@@ -66,7 +68,7 @@ class AsyncConsumer(BaseConsumer[Value]):
         return next(batch.cursor)
 
     async def _let_others_run(self) -> None:
-        """A call that finds records does not wait, so that its loop would stand still."""
+        """Yields to the event loop if that is due. A call that finds records would otherwise never yield."""
         if monotonic() >= self._yield_at:
             self._yield_at = monotonic() + LOOP_SLICE
             await asyncio.sleep(0)

@@ -1,4 +1,9 @@
-"""`AsyncQueueWorker`: jobs out of a queue, by hand or for a handler that runs as tasks. Never polls a socket."""
+"""Provides `AsyncQueueWorker`, which takes a queue's jobs in an asyncio program.
+
+The program either calls `take` and reports each job's outcome itself, or gives `run` a handler, which is called in a
+task for each job. The client's thread owns the sockets and renews the leases. It passes jobs, timeouts and errors to
+the event loop through a `LoopQueue`.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +99,7 @@ class AsyncQueueWorker(BaseWorker[Value]):
 
 
 class _Tasks:
-    """One `run`."""
+    """The state of one call of `run`: starts a task for each job, and reports the job's outcome when it ends."""
 
     def __init__(
         self,

@@ -1,10 +1,14 @@
-"""A consumer's side of its group: which partitions it reads and from where, its commits, and how it gives back.
+"""Runs a consumer's side of its group: starts reading assigned partitions, commits, and releases revoked partitions.
 
-Owns the way of each partition from being assigned to being released. Pure: the time is an argument. `group_membership`
-joins and sends heartbeats, `offset_committer` repeats commits, `fetcher` reads, and `subscription` knows what the
-application has in hand.
+The group gives a partition to its next owner only after this member has released it. So the member first waits until
+the application has finished with the partition's records, and commits them. Otherwise the next owner would repeat them.
+Records are *in hand* from when the application gets them until it asks for more. Then they are *done*, or processed.
 
-A partition:
+This is the client's counterpart of the coordinator on a node. It is pure, and runs on the client's thread.
+`group_membership` joins and sends heartbeats, `offset_committer` repeats commits, `fetcher` reads, and `subscription`
+knows what the application has in hand. A member is *out* when it has been removed from its group.
+
+A partition goes through these stages:
 
 ========= =============================================== =============================================================
 stage     means                                           goes on to
@@ -19,10 +23,10 @@ committing what is done is being committed (automatic     released, when that is
 any       the member is out, or leaves                    gone
 ========= =============================================== =============================================================
 
-Automatic commits cover what is done, never what is in hand: every `commit_interval`, before a release and before
-leaving. Where a partition begins without a committed offset is committed at once, so that a member that comes after
-this one begins at the same place. An application that commits by itself never sees aborted records, so it cannot
-commit them, and they would count as lag: its committed offset is moved over them for it.
+Automatic commits cover what is done, never what is in hand. They happen every `commit_interval`, before a release and
+before leaving. If a partition has no committed offset, its start is committed at once, so that a later member begins at
+the same place. An application that commits by itself never sees aborted records, so it cannot commit them, and they
+would count as lag. So the member moves the committed offset over them.
 """
 
 from __future__ import annotations
@@ -80,7 +84,7 @@ class ConsumerCoordinator:
         self._starts = GroupStarts(fetcher)
         self.committer = OffsetCommitter(self.membership, self.locator, fetcher.network, random)
         self.is_session_restored = False
-        """Whether what was held back may be handed out again."""
+        """Whether a heartbeat has just renewed an expired session, so that records may be handed out again."""
         fetcher.context.on_start_found = self._on_start_found
         self._random = random
         self._offset_fetches: dict[RoutedRequest, None] = {}
@@ -89,7 +93,7 @@ class ConsumerCoordinator:
         """When to warn of each request in `_offset_fetches` that has no deadline."""
         self._next_commit_at = 0.0
         self._pending_leave: tuple[bool, float] | None = None
-        """Leaving is due, once the commits are answered: whether the place is kept, and until when to try."""
+        """Set if the member leaves once its commits are answered: whether it keeps its place, and the deadline."""
         self._notify_left: Callable[[], None] = lambda: None
         self._rejoins = False
         self._warned_of_commits = False
@@ -98,7 +102,7 @@ class ConsumerCoordinator:
     # What the application asks for, on the client's thread ---
 
     def join(self, now: float) -> None:
-        """The application calls, and is not in the group."""
+        """Joins the group. A member that is still leaving joins again afterwards."""
         if self._pending_leave is not None or self.membership.state == "leaving":
             self._rejoins = True
             return
@@ -199,7 +203,7 @@ class ConsumerCoordinator:
             self.is_session_restored = True
 
     def _on_spare_change(self) -> None:
-        """Other members have every partition, or not any more: with `until_end` there is nothing to wait for."""
+        """Tells the fetcher whether other members have every partition. If so, `until_end` has nothing to wait for."""
         self.fetcher.is_spare = self.membership.is_spare
         self.fetcher.check_ended()
         if self.fetcher.is_spare and self.fetcher.ended:
@@ -377,7 +381,7 @@ class ConsumerCoordinator:
             self.membership.join(0.0)
 
     def _on_removed(self, error: ZBrokerError, now: float) -> None:
-        """The coordinator says that the member is none; what was held is others' by now."""
+        """Gives up all partitions, because the member was removed from its group. Others may own them by now."""
         if isinstance(error, MemberFenced):
             self._find_reason(error, now)
         partitions = self.subscription.owned()
@@ -387,7 +391,7 @@ class ConsumerCoordinator:
         self.committer.on_removed(error)
 
     def _find_reason(self, error: MemberFenced, now: float) -> None:
-        """Why the member is out, where the coordinator does not say."""
+        """Adds to the error whether the session has expired or another process has replaced this static member."""
         static = self.settings.instance is not None
         reason = error.details.get("reason")
         if reason is None:

@@ -1,4 +1,8 @@
-"""A consumer's cores as its thread drives them."""
+"""Connects a consumer's pure parts to the client's thread, which calls them through the `LoopHandler` interface.
+
+In each turn, the thread has the group member (`ConsumerCoordinator`) and the `Fetcher` do what is due. Then it wakes
+the application if records, a rebalance or an error wait for it.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""A consumer's options: as people write them, and as its parts take them (`ConsumerSettings`, `GroupSettings`).
+"""Checks a consumer's arguments, and converts them to `ConsumerSettings` and `GroupSettings`.
 
-Pure but for the clock, which a `timedelta` needs, and by which a time in seconds is distinguished from one in
-milliseconds.
+A wrong argument raises `InvalidRequest`. The module reads the clock for two purposes: to turn a `timedelta` into a
+time, and to notice a time that was given in seconds instead of milliseconds. Otherwise it is pure.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from zbroker.protocol.messages import Isolation
 TimeOption = datetime.datetime | datetime.timedelta | tuple[str, int]
 StartOption = Literal["earliest", "latest"] | int | TimeOption
 StartPosition = Literal["earliest", "latest"] | int | tuple[Literal["time", "last"], int]
-"""The same as a consumer's parts take it: an offset, or what a partition's leader is asked for."""
+"""A `StartOption` after parsing: an offset, or a description of the offset for which the leader is asked."""
 OffsetResetPolicy = Literal["raise", "earliest", "latest"]
 MissedDeletionsPolicy = Literal["raise", "warn", "ignore"]
 Assignor = Literal["sticky", "range"]
@@ -86,7 +86,7 @@ def check_choice(name: str, given: Any, choices: Any) -> None:
 
 
 def check_names(**names: Any) -> None:
-    """Refuses names that a coordinator would refuse; None is none."""
+    """Raises `InvalidRequest` for a name that a coordinator would refuse. None is allowed."""
     for name, text in names.items():
         require(
             text is None or (isinstance(text, str) and 0 < len(text) <= 255),
@@ -95,13 +95,13 @@ def check_names(**names: Any) -> None:
 
 
 def check_bytes(**sizes: Any) -> None:
-    """Refuses sizes that are none."""
+    """Raises `InvalidRequest` unless each size is a positive integer."""
     for name, size in sizes.items():
         require(isinstance(size, int) and size > 0, f"{name} is 1 or more, not {size!r}")
 
 
 def check_seconds(**times: Any) -> None:
-    """Refuses times that are none."""
+    """Raises `InvalidRequest` unless each time is a positive number."""
     for name, seconds in times.items():
         require(isinstance(seconds, int | float) and seconds > 0, f"{name} is more than 0 seconds, not {seconds!r}")
 

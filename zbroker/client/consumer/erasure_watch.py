@@ -1,4 +1,8 @@
-"""Tells a program that keeps what it has consumed about new erasures. Internal."""
+"""Tells a program that keeps what it has consumed about new erasures. Internal.
+
+An erasure removes records from the log, but sends consumers no record. A program with its own copy of the records has
+to remove them too, so it looks for new erasures in the topics' metadata.
+"""
 
 from __future__ import annotations
 

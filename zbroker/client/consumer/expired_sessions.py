@@ -1,7 +1,11 @@
-"""Remembers what an iteration had handed out when its session expired, so that a commit of it can be refused.
+"""Refuses commits of records that a consumer had returned before its session in the group expired.
 
-Such an iteration joins its group again without an error. The application may still hold earlier records, which other
-members may have processed since. Runs in the application's thread. Never commits.
+A `for` loop over a consumer with automatic commits joins its group again after an expired session, without an error.
+The application may still hold earlier records, which other members may have processed since. A commit of such a record
+could move the group's offset backwards, or over records that the new session has not returned.
+
+For example, the old session has returned offsets 10 to 19, and the new session 15 and 16 so far. A commit of record 16
+is allowed, but one of record 12 or 18 raises `MemberFenced`. This runs in the application's thread.
 """
 
 from __future__ import annotations

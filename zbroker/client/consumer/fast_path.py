@@ -1,6 +1,8 @@
-"""A consumer's fast path for a lone record: `poll` hands out the only batch that waits, without taking it in hand.
+"""Lets `poll` return all records of the only waiting batch in one step, which lowers the latency of single records.
 
-The client's thread has put that batch into the buffer by `PartitionFetcher.take_next_batch`.
+The usual path makes a `BatchInHand`, which tracks how many of a batch's records have been returned. That is needless if
+one call returns them all. A consumer that keeps up with its topic usually finds just one small batch, which the
+client's thread has put into the buffer by `PartitionFetcher.take_next_batch`.
 """
 
 from __future__ import annotations
@@ -19,7 +21,11 @@ from zbroker.protocol.batch import COMPRESSION_MASK
 def collect_only_batch(
     fetch: CompletedFetch, subscription: SubscriptionState, max_records: int, clock: Callable[[], float]
 ) -> list[Record] | None:
-    """The records of a batch, if all of it fits. If this returns None, nothing has changed."""
+    """Returns all records of a batch, and moves the position behind it.
+
+    Returns None, and changes nothing, if the usual path is needed: for example, if the batch has too many records, has
+    other attributes than compression, cannot be decoded, or was fetched before a seek.
+    """
     part = fetch.batch
     if part is None or part.header.span >= max_records or part.header.attributes > COMPRESSION_MASK:
         return None

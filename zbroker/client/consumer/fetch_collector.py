@@ -1,7 +1,12 @@
 """Hands fetched batches out to the application as records.
 
-Owns the order in which batches are taken out of the `PrefetchBuffer`. Runs in the application's thread. Whether a batch
-still counts is `subscription`'s to say. Where Ctrl-C interrupts a call, what the call took is fetched again.
+The client's thread puts batches, errors and bare positions into the `PrefetchBuffer`. This module runs in the
+application's thread, and takes them out in the same order, so an error is raised only after the records before it. It
+decodes and deserializes one batch at a time. The batch whose records are being returned is *in hand*.
+
+For each entry, the `SubscriptionState` gives a verdict. It is "drop" if the partition was sought, paused or revoked
+since the fetch. It is "wait" if a rebalance callback has to run first, or the group's session may have expired.
+Otherwise it is "hand out". If Ctrl-C interrupts a call, the records that the call has taken are fetched again.
 """
 
 from __future__ import annotations
@@ -74,7 +79,9 @@ class FetchCollector:
     # Calls ---
 
     def collect_in_hand(self, max_records: int) -> list[Record] | None:
-        """Records of the batch in hand, where nothing else is to be done for a call; None where there is, or too few.
+        """Returns `max_records` records of the batch in hand, or None if it has too few or the call has more to do.
+
+        This is the fast path of a consumer without a group that polls for one record at a time.
 
         So is most of what a consumer without a group gets that asks for one record at a time.
         """

@@ -1,7 +1,9 @@
-"""Which partitions a consumer reads, where each begins, and errors that concern whole topics.
+"""Decides which partitions a consumer reads and where each begins, and reports errors that concern whole topics.
 
-Pure: it takes metadata and pushes with the time. What becomes of each partition is its `PartitionFetcher`'s. Never
-decodes a record: that is the application's thread's.
+It watches the metadata, since topics and partitions may be added, deleted or created again while the consumer runs. It
+keeps a `PartitionFetcher` for each partition, which sends the requests and fills the shared `PrefetchBuffer`. It is
+pure, runs on the client's thread, and leaves decoding to the application's thread. The *first look* is the first time
+that it sees the metadata, after the first poll.
 
 Which partitions are read:
 
@@ -13,8 +15,9 @@ without a group every partition of its topics, of those that come to match at `s
 in a group      what `open` names, until `close`                           where `open` says
 =============== ========================================================== ==========================================
 
-A topic that matched a pattern and is gone is forgotten once the application has had its records. Only an entry stays,
-for `GONE_TOPICS_KEPT`: the topic may come back with the right to read it, or be created again.
+A topic that matched a pattern may disappear, because it was deleted or the user may no longer read it. Its partitions
+are closed once the application has had their buffered records. Only their positions are kept, for `GONE_TOPICS_KEPT`,
+since the topic may become readable again, or be created again.
 """
 
 from __future__ import annotations
@@ -190,9 +193,10 @@ class Fetcher:
     def start_position(self, tp: TopicPartition) -> StartPosition:
         """Where a partition begins that has no committed offset, or is read without a group.
 
-        All records of a partition that was made after the first poll are new. Where `start` is the latest record, its
-        leader knows that best: the partition had no records then. This side goes by what it has seen, unless a server
-        was sure that the topic was not there: a node that has not heard of an old topic makes it none of the new ones.
+        A partition that was created after the first poll has only new records, so it begins at "earliest". With
+        "latest", that is left to the leader, which knows that the partition was empty at that time. This client's
+        metadata may have come from a node that had not heard of an old topic yet. The exceptions are a topic that a
+        node has reported as unknown, and one that had disappeared: these begin at "earliest" with any `start`.
         """
         if tp in self.settings.starts:
             return self.settings.starts[tp]

@@ -1,7 +1,12 @@
-"""An application's calls that concern its consumer group: rebalance callbacks, commits, and leaving.
+"""Carries out the application's calls that concern its consumer group: rebalance callbacks, commits, and leaving.
 
-Runs in the application's thread, or task. Owns its callbacks, and what `commit` makes of its argument. The member's own
-decisions are made on the client's thread (`consumer_coordinator`).
+It runs in the application's thread or task, because the callbacks must run between the application's polls. It turns
+the argument of `commit` into positions, and refuses those of records that are outdated: from an expired session, from
+an earlier assignment of the partition, or from a log that has diverged. Then it passes the request to the
+`ConsumerCoordinator` on the client's thread, and waits for the answer.
+
+A member is *out* when it has been removed from its group. Records are *in hand* from when the application gets them
+until it asks for more. A `Claim` here is the set of input records whose offsets a producer's transaction is to commit.
 """
 
 from __future__ import annotations
@@ -35,7 +40,7 @@ from zbroker.errors import (
 )
 
 THREAD_CHECK_INTERVAL = 0.25
-"""Seconds after which it is looked whether the client's thread, which owes an answer, still runs."""
+"""Seconds between two checks that the client's thread still runs, while a call waits for its answer."""
 
 RebalanceCallback = Callable[[list[TopicPartition]], Any]
 

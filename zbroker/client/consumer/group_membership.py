@@ -1,8 +1,12 @@
-"""A member of a group: how it joins, stays, learns what it is to read, gives back, and leaves.
+"""Keeps a consumer in its group by heartbeats, through which it also joins, gets and releases partitions, and leaves.
 
-Owns the member's id and epoch, and what it holds. Pure: it takes answers with the time and leaves requests in the
-`NetworkClient`. Never reads a partition and never commits: it tells its owner (`consumer_coordinator`) of changes,
-and the owner says which partitions have been released.
+As in KIP-848, a heartbeat reports the partitions that the member owns, and its answer has those that it should own. The
+coordinator delays the answer while nothing is new, so a change arrives at once. A partition that is missing from the
+answer stays owned until the `ConsumerCoordinator` has committed its offset and calls `release`. That keeps two members
+from reading it at the same time.
+
+This module keeps the member's id, epoch and partitions, and neither reads nor commits. It is pure: it takes answers
+with the time, and leaves requests in the `NetworkClient`.
 
 ======= ====================================== ======= =================================================================
 state   on                                     next    effect
@@ -29,8 +33,10 @@ releasing  yes or no                   nothing: it is released all the same, and
 released   -                           the next heartbeat, sent at once, no longer names it among what is owned
 ========== =========================== ==============================================================================
 
-The session is counted from when the last answered heartbeat was *sent*. Once it is over nothing may be handed out
-(`session_deadline`); whether the member is out is the coordinator's to say, who may have been away itself.
+The session is counted from when the last answered heartbeat was *sent*, so that it does not end later here than at the
+coordinator. From `session_deadline` on, the application gets no records, since others may own the partitions. The
+member still sends heartbeats. Only the coordinator can say whether it was removed, and the coordinator itself may have
+been down.
 """
 
 from __future__ import annotations
@@ -49,18 +55,18 @@ from zbroker.protocol import messages
 HEARTBEAT_WAIT_SHARE = 0.25
 """How long the coordinator may hold a heartbeat, as a share of the session."""
 HEARTBEAT_TIMEOUT_SHARE = 0.25
-"""How long the answer may take beyond that, as a share of the session; and at least:"""
+"""How much longer the answer may take, as a share of the session. It gets at least `MIN_HEARTBEAT_TIMEOUT` seconds."""
 MIN_HEARTBEAT_TIMEOUT = 0.5
 MIN_HEARTBEAT_INTERVAL = 0.05
 """Least seconds between two heartbeats that say nothing new; doubled each time that the coordinator does not hold."""
 MIN_RELEASE_TIMEOUT, MAX_RELEASE_TIMEOUT = 0.5, 86_400.0
-"""Seconds for a release that a coordinator takes."""
+"""The range that a coordinator accepts for the seconds within which a member must release a partition."""
 MAX_STALE_HEARTBEATS = 3
 """Heartbeats in a row whose epoch is refused as stale, after which the member is taken to be out."""
 
 
 class GroupMembership:
-    """One member, through all its lives."""
+    """One consumer's membership. Each time that it joins, it takes a new member id."""
 
     def __init__(
         self,
@@ -280,7 +286,7 @@ class GroupMembership:
             self.on_removed(error, now)
 
     def end(self) -> None:
-        """Is out, without a word where the coordinator has not been told."""
+        """Ends the membership at once, without telling the coordinator."""
         self._cancel_heartbeats()
         self._reset()
         self.state = "away"

@@ -1,4 +1,10 @@
-"""Where a member begins in a partition without a committed offset. Pure."""
+"""Chooses where a group's member begins in a partition that has no committed offset. Pure.
+
+Usually the consumer's `start` decides. But suppose that a group with `start="latest"` reads partitions 0 and 1, and
+partition 2 is added while the group is stopped. "latest" would skip all records that it has got since. So the group's
+offsets in the other partitions are fetched. They come with the number of the first partition that was added later, and
+the partitions from that number on begin at "earliest".
+"""
 
 from __future__ import annotations
 

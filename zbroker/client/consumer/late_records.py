@@ -1,4 +1,11 @@
-"""Looks for a record of a period in offsets that a reader is not going to read, or cannot read yet. Pure."""
+"""Searches the offsets behind a reader's stop for a record that belongs to the reader's period. Pure.
+
+Timestamps need not grow with offsets, since a device may upload old records late. A group's member with `until` stops
+at the first record that is not before that time, and would silently miss earlier records behind it. The search lets it
+warn of them. A reader of a whole period uses the search to learn whether it has to wait for an open transaction.
+
+"Finding" here is only the search's result, as words for that warning.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Tells which of a consumer's records are loaded history. Internal."""
+"""Tells which of a consumer's records are loaded history, and how old they were when they were loaded. Internal.
+
+Loaded history is old data that was written to a topic long after its time, in batches with the attribute `LOADED` (see
+`protocol.loaded_history`). A reader may have to tell it from live data. A `Record` lacks its batch's attributes, so
+this module keeps the headers of such batches until their records have been asked about.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,14 @@
 """Decides which records of a partition a consumer with an end returns, and where it stops. Pure.
 
-With `whole_period`, it reads its period up to the end of the log. It waits for an open transaction only if a record of
-the period may lie in or behind it.
+A consumer with `until` wants the records before that time. But timestamps need not grow with offsets. Say that `until`
+is 12:00, and offsets 0 to 2 have the times 11:58, 12:01 and 11:59. Offset 1 is the *first later record*: the first that
+is not before `until`. There are two ways to go on.
 
-Otherwise somebody goes on from its position later, as in a group. So it stops at the first later record, which is the
-first record that is not before `until`, and warns if records of the period lie behind that record.
+With the setting `whole_period`, the consumer reads to the end of the log, and returns only its period's records:
+offsets 0 and 2. It waits for an open transaction only if a record of the period may lie in or behind it.
+
+Otherwise somebody will continue from its position, as in a group, so no record may be passed over. It returns offset 0,
+and stops at the first later record. A `LateRecordSearch` then finds offset 2, and a warning is logged.
 """
 
 from __future__ import annotations

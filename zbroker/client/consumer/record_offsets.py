@@ -1,7 +1,9 @@
-"""`RecordOffsets`: the offsets of a partition's records, in little memory.
+"""Stores the offsets of the records that a consumer has returned from a partition and not committed, in little memory.
 
-Offsets have gaps, after compaction and transactions. So only the offsets themselves can tell whether a list of records
-leaves out a record.
+A transaction names its input records, and commits the offset behind them. That would lose any earlier record that the
+application has left out, so the consumer checks for such records. Offsets have gaps, after compaction and transactions,
+so a first and a last offset are not enough for that check. The offsets 3, 4, 5 and 9 are stored as `range(3, 6)` and
+`range(9, 10)`. Such a range is called a run here.
 """
 
 from __future__ import annotations

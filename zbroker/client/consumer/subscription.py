@@ -1,7 +1,9 @@
-"""Which partitions a consumer reads, and its positions: one `SubscriptionState`, shared by the consumer's two threads.
+"""Keeps a consumer's partitions and positions in one `SubscriptionState`, which the consumer's two threads share.
 
-The application's thread hands records out, seeks, pauses and commits. The client's thread fetches, and in a group it is
-told which partitions are assigned and revoked. Both meet here, under one lock. Never fetches and never talks to a node.
+The application's thread *hands out* records, which means that it returns them to the application. It also seeks, pauses
+and commits. The client's thread fetches ahead, and in a group it learns which partitions are assigned and revoked. Both
+meet here, under one lock. The state answers two questions: may a fetched batch still be handed out, and which offsets
+may be committed without losing a record? It does no I/O.
 
 A partition goes through these stages. Without a group it is `assigned` for good.
 
@@ -56,7 +58,10 @@ REREAD_MAX = 10_000
 
 
 class FetchPosition(msgspec.Struct, frozen=True, eq=False):
-    """From where the application wants a partition to be fetched. Two that say the same are still two."""
+    """From where the application wants a partition to be fetched.
+
+    Instances are compared by identity, so a second seek to the same offset also outdates the batches fetched before it.
+    """
 
     start: StartPosition | None = None
     """None: the application has set no position, and the partition begins where the group or `start` says."""
@@ -91,13 +96,16 @@ class TopicPartitionState(msgspec.Struct, eq=False):
     transaction: Transaction | None = None
     """The one that its last commit was put into."""
     gap: range = range(0)
-    """Positions with no record between them: the last ones that it went through."""
+    """The latest range of positions with no record between them. Committing any of them covers the same records."""
     uncommitted: RecordOffsets | None = None
     """Records that were taken in hand, and that no commit is known to cover. Only if the application commits."""
     replaced: range = range(0)
     """Offsets that were read, and may have other records since the log diverged or the topic was replaced."""
     reread_below: int = 0
-    """The application may still hold withdrawn records of lower offsets."""
+    """Below this offset, the application may still hold *withdrawn* records.
+
+    These are uncommitted records that were handed out before a seek, a rebalance or a change of the log.
+    """
     reread: dict[int, int] = {}
     """The timestamps of the records that were taken in hand at such offsets since.
 
@@ -225,7 +233,7 @@ class RebalanceEvents:
 
 
 class SubscriptionState:
-    """See above.
+    """The partitions of one consumer, with their stages, positions and records in hand.
 
     Args:
         grouped: whether a group assigns the partitions.
@@ -263,7 +271,10 @@ class SubscriptionState:
         self._uncommitted_reported = False
         """Whether the application has heard of these."""
         self._unsettled: dict[TopicPartition, Transaction | None] = {}
-        """The same for transactions, until the next rewind; and those whose commit depends on a transaction."""
+        """Partitions that were given up while a transaction may hold results of their records, until the next rewind.
+
+        The value is the transaction that has their offsets, or None if some records were not committed at all.
+        """
         self._lost_offsets: dict[TopicPartition, range] = {}
         """The offsets that each partition had handed out when the member was removed."""
         self._last_progress: tuple[BatchInHand | None, int] = (None, 0)
@@ -643,7 +654,9 @@ class SubscriptionState:
                     partition.processed = position
 
     def take_back(self) -> list[TopicPartition]:
-        """A call was interrupted before it handed out what it took: answers the partitions to fetch again."""
+        """Takes back the records of a call that was interrupted before it returned. Returns the partitions to fetch
+        again.
+        """
         with self._lock:
             taken, self.in_hand = self.in_hand, {}
             for tp, position in taken.items():

@@ -1,4 +1,8 @@
-"""Compares the device's clock with the clocks of the nodes to which it uploads, and tells of a difference. Does no I/O.
+"""Warns if a device's clock differs from the clocks of the nodes to which its outbox uploads. Does no I/O.
+
+Records keep the timestamps that the device gives them, and a device that is often offline may have a wrong clock.
+Nobody may read its log, so the difference is also reported to the node, which shows it as a finding. The node's time
+comes with the reply to each uploaded batch.
 
 A node reads its clock at some moment between a request and the reply. So the device's clock is wrong only if the node's
 time lies outside that span. A slow link or a suspended process makes the span longer, and thus proves less.
@@ -73,7 +77,10 @@ class ClockCheck:
         return Departure(address, topic, now, self._wall())
 
     def on_node_time(self, sent: Departure, node_time: int, now: float) -> None:
-        """Takes the time that a node has read for a request. A repeated batch has an earlier request's time."""
+        """Compares the device's clock with the time that a node has read for the request `sent`.
+
+        Do not pass the time of a duplicate batch, since the node has read that time for an earlier request.
+        """
         node = self._nodes.setdefault(sent.address, _NodeClock())
         least, most = sorted((sent.wall - node_time, self._wall() - node_time))
         needs_proof = False
@@ -114,7 +121,7 @@ class ClockCheck:
             self._warning.end("this device's clock agrees with the node's clock again", now)
 
     def _ask(self, upload: Departure, node: _NodeClock, lead: int | None, now: float) -> None:
-        """Tells a node of a lead, or with None only asks for its time."""
+        """Reports to a node by how many ms the device's clock is ahead. With None, only asks for the node's time."""
         sent = self.depart(upload.address, upload.topic, now)
 
         def answered(_request: InFlightRequest, outcome: ReplyOrError, _body: Body, at: float) -> None:

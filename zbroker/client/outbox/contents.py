@@ -1,11 +1,14 @@
-"""What an outbox holds, and how its records become batches. Pure.
+"""Defines what an outbox's file holds, and encodes its saved records as batches. Pure.
 
-A record is saved in a `Chunk`, which has no partition, since the number of partitions is unknown while the device is
-offline. Later it moves into a `Batch`, or becomes `Refused`. A `Change` has all such moves of one topic in one
-transaction.
+A record is saved in a `Chunk`, which here is a list of records of one topic, not a fetch's reply. It has no partition,
+since the number of partitions is unknown while the device is offline. When the cluster can be reached, the record moves
+into a `Batch`, which stays in the file until the leader has stored it. A record that the cluster will never take
+becomes `Refused`. A `Change` has all such moves of one topic in one SQLite transaction.
 
-Each batch has a producer id, an epoch of its own and sequence 0. So its leader recognises it whenever it is repeated,
-and no batch depends on the fate of another. The epochs also tell the leader to remember the outbox for a year.
+An ordinary producer numbers its batches with sequence numbers, so that each batch depends on the one before it. Here
+each batch has sequence 0, and a producer epoch that is one higher than that of the partition's previous batch with the
+same producer id. So its leader recognises it whenever it is repeated, and a refused batch leaves no gap in a sequence.
+These epochs are far higher than other producers', which tells the leader to remember the outbox for a year.
 """
 
 from __future__ import annotations
@@ -215,7 +218,10 @@ class BatchEncoder:
             self._add_halves(records, partition, view, change)
 
     def add_without_culprits(self, batch: Batch, refusal: ZBrokerError, view: TopicView, change: Change) -> None:
-        """Adds a refused batch's other records again. If the refusal names no culprit, it adds the batch's halves."""
+        """Sets aside the records that have caused a batch's refusal, and adds the others again.
+
+        If the error does not show which records are to blame, adds the batch's two halves. Repeated halving finds them.
+        """
         records = batch.records()
         reasons = _culprits(records, refusal, view.name)
         change.refused += [Refused(records[index], reason) for index, reason in reasons.items()]

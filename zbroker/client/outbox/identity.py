@@ -1,7 +1,21 @@
-"""Which outbox a file is, and whether the file has been copied or moved since a producer last opened it. Pure.
+"""Detects that an outbox's file has been copied or moved since a producer last opened it. Pure.
 
-A fact counts only if both the file and the present have it. So an adapter that is unplugged, or a serial number that
-only root may read, is no change.
+Devices are often set up by cloning one SD card, with the outbox on it. Such a copy matters for two reasons:
+
+- It has the original's waiting records. Both devices upload them, so they may be stored twice. A copy cannot be told
+  from a move, after which the upload is right. So the caller uploads them in both cases, and logs a warning.
+- It has the original's `first_epoch`. That is a random number from which the outbox counts up its batches' producer
+  epochs. An outbox gets a new producer id at each start, and a partition takes all ids with the same first epoch for
+  one outbox's. It remembers only the newest of them long enough to recognise a batch that is repeated months later. Two
+  devices with one number would displace each other there, so a copy draws a new number.
+
+The file therefore stores its location, which consists of three kinds of *facts* that copying does not carry along: the
+file's inode number, the board's serial numbers, and the MAC addresses of the network adapters. Another inode number
+shows a copied file. Other serial numbers or addresses show a cloned disk, on which the inode number is the same.
+
+A fact is compared only if it was stored and can also be read now. So an unplugged USB adapter, or a serial number that
+only root may read, is no change. For example, with the stored addresses {eth0: A, wlan0: B}, finding {eth0: A} is no
+change, but {eth0: C} means other hardware.
 """
 
 from __future__ import annotations
@@ -15,7 +29,11 @@ from zbroker.protocol.outbox_epochs import FIRST_EPOCHS
 
 
 class OutboxLocation(msgspec.Struct, frozen=True):
-    """Where an outbox is. `zbroker.base.system.identity` finds these facts."""
+    """The file and the hardware that hold an outbox. `zbroker.base.system.identity` reads these facts.
+
+    `file_number` is the inode number, or None if the file system does not keep it across mounts. `board_ids` has the
+    serial numbers by their source, and `adapter_addresses` the MAC addresses by the interface's name.
+    """
 
     file_number: int | None
     board_ids: dict[str, str]
@@ -39,19 +57,25 @@ class OutboxLocation(msgspec.Struct, frozen=True):
 
 
 def _differ(now: dict[str, str], earlier: dict[str, str]) -> bool:
-    """Returns whether there is something to compare, and no value has stayed. Adapters may swap their names."""
+    """Returns whether both dicts have a name in common, but no value.
+
+    Values are compared regardless of their names, because network adapters may swap their names at a boot.
+    """
     return not now.keys().isdisjoint(earlier) and set(now.values()).isdisjoint(earlier.values())
 
 
 class Identity(msgspec.Struct, frozen=True):
-    """What an outbox remembers of itself. By `first_epoch`, a partition knows which producer ids are one outbox's."""
+    """What an outbox stores about itself: the number by which partitions recognise it, and its last location."""
 
     first_epoch: Annotated[int, msgspec.Meta(ge=FIRST_EPOCHS.start, lt=FIRST_EPOCHS.stop)]
     place: OutboxLocation
 
 
 def identify(saved: Identity | None, place: OutboxLocation, random: Callable[[], float]) -> tuple[Identity, str]:
-    """Returns an outbox's identity from now on, and how its place has changed. A copy becomes an outbox of its own."""
+    """Returns the identity to store, and the words of `difference_from` for a changed location.
+
+    A new, copied or moved outbox gets a new `first_epoch`. `random` returns a number from 0 to below 1.
+    """
     difference = "" if saved is None else place.difference_from(saved.place)
     if saved is None or difference:
         return Identity(FIRST_EPOCHS[int(random() * len(FIRST_EPOCHS))], place), difference

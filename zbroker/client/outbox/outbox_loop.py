@@ -1,10 +1,15 @@
-"""The core of a producer with an outbox, in place of `ProducerLoop`.
+"""Saves a producer's records in its outbox, and drives their upload. It is the core in place of `ProducerLoop`.
 
-It takes sealed batches from the accumulator, and finishes them once they are in the file. Each step commits at most one
-transaction, which has the new records and whatever the topics' uploads need. It is given the time, leaves requests in
-the `NetworkClient`, and does no I/O but through the `OutboxStore`.
+A send with an outbox succeeds once the record is in the file, even if no node can be reached. So this loop takes the
+sealed (complete) batches from the accumulator, which is the buffer in memory that `send` fills. It writes them to the
+file, and then reports them as delivered. A `TopicUpload` for each topic sends the file's records to the cluster.
 
-The accumulator never learns a topic's partitions, so its batches keep each record's key and chosen partition.
+Each SQLite transaction costs a flush. So a step puts the new records and the changes that the uploads need into one
+transaction. While the file is at its limit or the disk fails, the accumulator counts as full, and takes no records. A
+damaged file is renamed, and a new file begins.
+
+The loop is given the time, leaves requests in the `NetworkClient`, and does no I/O but through the `OutboxStore`. The
+accumulator never learns a topic's partitions, so its batches keep each record's key and chosen partition.
 """
 
 from __future__ import annotations
@@ -40,7 +45,10 @@ from zbroker.protocol.batch import NO_PRODUCER
 from zbroker.shared.topics import check_name
 
 WRITE_BYTES = 1 << 20
-"""The size from which a transaction takes no more new records, and a round no more chunks. The reserve relies on it."""
+"""The size from which a transaction takes no more new records, and a round of an upload no more chunks.
+
+The disk space that `OutboxStore` reserves for uploading is chosen for writes of this size.
+"""
 RECORD_BYTES_MAX = 512 << 20
 """SQLite takes no value above 1 GB."""
 DISK_PAUSE = 1.0
@@ -144,7 +152,7 @@ class OutboxLoop(LoopHandler):
         return backlogs
 
     def _identify(self, backlogs: dict[str, Backlog]) -> None:
-        """Notes in the file where it is, and warns if another outbox may have the same waiting records."""
+        """Stores the file's present location, and warns if it may be a copy with the original's waiting records."""
         saved = self.store.read_identity()
         identity, difference = identify(saved, self.store.find_place(), self._context.random)
         self.encoder.first_epoch = identity.first_epoch

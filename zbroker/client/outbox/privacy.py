@@ -1,4 +1,7 @@
-"""Keeps an outbox's files from other accounts. SQLite gives its own side files the mode and owner of the database."""
+"""Makes an outbox's files readable only by their owner, since they contain the application's records.
+
+SQLite gives its own side files, such as the write-ahead log, the mode and owner of the database.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""An outbox's file, which is an SQLite database. Owns its format, its lock and its room on the disk. Never decides.
+"""Reads and writes an outbox's file, which is an SQLite database, and manages its lock and its room on the disk.
+
+The caller decides what is written. A record is first in `waiting`, unless it can be encoded at once. It moves to
+`sending` as part of a batch, and is deleted when the cluster has stored it. If the cluster will never take it, it moves
+to `refused`. While the outbox or the disk is full, the oldest refused records are dropped, as far as they take more
+than a tenth of the outbox's limit.
 
 ======== ==============================================================================================================
 table    rows
@@ -9,8 +14,11 @@ refused  single records. A row's `position` is the bytes of all rows before it, 
 identity one `Identity`. An outbox of an older version lacks this table
 ======== ==============================================================================================================
 
-Uploading needs writes too. So a file named `…-reserve` occupies room, which is given to SQLite when a write without
-new records fails. New records are saved only while the reserve exists, or the database has as much room inside.
+An upload has to write to the file too, so a full disk could stop the very upload that would free it. Therefore a file
+named `…-reserve` occupies room, and is deleted when a write without new records fails. New records are saved only while
+this reserve exists, or the database has as much room in its free pages.
+
+"Checkpoint" is SQLite's word here: it copies the write-ahead log (WAL) into the database.
 """
 
 from __future__ import annotations

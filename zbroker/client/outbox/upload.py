@@ -1,8 +1,12 @@
 """Uploads one topic's records from an outbox, in order and each exactly once. Does no I/O.
 
-The upload goes in *rounds*. A round turns waiting records into batches, and begins when the last round's batches are
-all settled. So a key's records stay in order even if partitions are added. `plan` says what has to be written, `apply`
-notes that it is on disk, and only then does `send` see the new batches. A batch is repeated byte for byte.
+The upload goes in *rounds*. A round turns some waiting records into batches. It begins when the last round's batches
+are all *settled*, which means stored by the cluster or set aside as refused. So a key's records stay in order even if
+partitions are added.
+
+A batch is written to the file before it is sent. Even after a crash it is thus repeated byte for byte, and the leader
+recognises the duplicate. `plan` says what has to be written, `apply` is called once that is on disk, and only then does
+`send` see the new batches. Each partition has one batch in flight, whose answer has this effect:
 
 ================================ ======================================================================================
 answer                           effect
@@ -14,8 +18,9 @@ any other error, or none         the batch is sent again, for as long as it take
 the topic or cluster is another  all batches are encoded anew
 ================================ ======================================================================================
 
-A stored batch leaves the file before its partition's next batch is sent. So only a partition's first batch can be in
-the log, and the others may be encoded anew. Otherwise it leaves with the next write, or after `DELETE_DELAY`.
+A stored batch is deleted from the file before its partition's next batch is sent. So of a partition's batches in the
+file, only the first can be in the log, and the others may be encoded anew without causing duplicates. If no batch
+follows it, a stored batch is deleted with the next write, or after `DELETE_DELAY`.
 """
 
 from __future__ import annotations
