@@ -654,9 +654,7 @@ class SubscriptionState:
                     partition.processed = position
 
     def take_back(self) -> list[TopicPartition]:
-        """Takes back the records of a call that was interrupted before it returned. Returns the partitions to fetch
-        again.
-        """
+        """Takes back the records of an interrupted call, and returns the partitions to fetch again."""
         with self._lock:
             taken, self.in_hand = self.in_hand, {}
             for tp, position in taken.items():

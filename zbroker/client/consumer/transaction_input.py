@@ -1,6 +1,15 @@
-"""`TransactionInput`: which of a consumer's records a transaction may commit, and the rewind after an abort.
+"""Decides which of a consumer's records a transaction may commit, and rewinds the consumer after an abort.
 
-Does no I/O, and reads no clock. Every consumer with a group and `auto_commit=False` has a `TransactionInput`.
+A program polls records, and writes their results in a *block*: the body of `with producer.transaction()`. The block
+also commits the records' offsets. If it is aborted, the consumer's position is already behind these records. The next
+block would commit a higher offset, and their results would be lost. So the consumer *rewinds*, and hands them out
+(returns them) again.
+
+A block can *name* the consumer in two ways. `producer.transaction(consumer, records)` names the records at its start.
+`tx.commit_offsets(consumer)` names only offsets, usually at the block's end. A block that fails before that has named
+no consumer, so it is only a guess whose records it has processed.
+
+Every consumer with a group and `auto_commit=False` has a `TransactionInput`. It does no I/O, and reads no clock.
 
 A record is *uncommitted* from when it is handed out until a commit that covers it is known to have succeeded. The
 subscription keeps the offsets of these records. Exactly-once processing depends on two rules:
@@ -11,7 +20,9 @@ subscription keeps the offsets of these records. Exactly-once processing depends
 2. A rewind moves each partition to its first uncommitted record. The consumer does not rewind while a block that may
    commit its records is open, or while the outcome of such a block is unknown.
 
-A block is a `Claim` here. `admit_records` or `admit_offsets` opens the claim, and `on_end` closes it.
+A `Claim` is one block's use of one consumer. `admit_records` or `admit_offsets` opens the claim, and `on_end` closes
+it. In the table, a *call* is a poll or the next step of an iteration, and *the end* is that of `until_end`. The state
+"suspect" means that a failed block may have had this consumer's records.
 
 ======== ========================================= ======== ===========================================================
 state    on                                        next     effect
@@ -100,7 +111,7 @@ class _FirstFailure(NamedTuple):
 
 
 class TransactionInput:
-    """See the module. Any thread may call.
+    """Tracks the transactions that use one consumer's records, and when it has to rewind. Any thread may call.
 
     Args:
         ask_offsets: asks for the group's committed offsets, and passes the reply or the error to a function later.

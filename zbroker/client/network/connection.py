@@ -1,8 +1,13 @@
-"""The client's thread and its loop.
+"""Runs a client's background thread, which owns its sockets and drives its pure core.
 
-In each turn the loop reads what has arrived (`sockets`), lets the core decide (`LoopHandler.step`), carries out the
-core's effects, and sleeps until the core has something to do. Other threads can wake it, and post functions that it
-calls. A turn that has only read pushed batches in order skips the step. Never decides what to send.
+ZeroMQ sockets must not be shared by threads, and heartbeats and retries have to go on while the application is busy. So
+each client has this thread. In each turn it reads what has arrived (`sockets`), lets the core decide
+(`LoopHandler.step`), carries out the sends that the core has asked for, and sleeps until the core has something to do.
+A turn that has only read pushed batches in order skips the step.
+
+Other threads can `wake` it, and `post` functions that it calls. A function that `post` has accepted is called even if
+the thread is ending, so that no caller waits in vain. When the thread ends for any reason, the core fails all that is
+pending. Ctrl-C may interrupt the calling thread at any point, which is why some steps are repeated after an exception.
 """
 
 from __future__ import annotations

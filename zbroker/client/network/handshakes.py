@@ -1,4 +1,12 @@
-"""A client's key, and why handshakes with it fail.
+"""Chooses the keys for a client's ZeroMQ handshakes, and works out why the nodes refuse them.
+
+In a cluster with keys, connections use ZeroMQ's CURVE mechanism, for which the client needs its own key pair and the
+cluster's public key. The cluster has several public keys during a rotation, so each is tried in turn. A replaced key
+file is read again before each connection.
+
+libzmq retries a failed handshake silently, so a wrong key would look like a node that is down. This module turns
+libzmq's events into one of these reasons. ZAP is ZeroMQ's authentication protocol. If a node only closes the
+connection, its unencrypted *greeting* shows which mechanism it uses.
 
 =============== ==========================================================
 reason          what libzmq reports

@@ -1,6 +1,8 @@
-"""The erasures that a client has received, so that metadata carry each erasure only once. Pure.
+"""Remembers the erasures that a client has received, so that metadata replies need not repeat them. Pure.
 
-Above `NetworkClient`, a topic's `erasures` are always all of them.
+A topic's metadata list all its erasures, which may have many keys, and clients ask for metadata often. So a request
+names the last known erasure of each topic, and the node omits all up to that one. For example, if the client knows A
+and B, it names B and gets only C. `complete` puts A and B back, so the users of `NetworkClient` see all three.
 """
 
 from __future__ import annotations

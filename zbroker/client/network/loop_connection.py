@@ -1,6 +1,9 @@
-"""Runs a client's core and its sockets on the event loop, as the other clients' `Connection` does on a thread.
+"""Runs a client's core and its sockets on an asyncio event loop, as `Connection` does on a thread.
 
-Handing each batch to a thread and back would cost more than sending it. Never decides what to send.
+It is for gateways, which run on an event loop anyway. Handing each batch to a thread and back would cost them more than
+sending it. Each turn reads the sockets that are ready, calls the posted functions, lets the core decide, and sets a
+timer for its next step. ZeroMQ's descriptors do not signal messages that are already waiting, so a socket that still
+has some gets another turn.
 """
 
 from __future__ import annotations

@@ -1,9 +1,13 @@
-"""The cluster as a client knows it: its nodes, its topics and their leaders. Also when to ask for them again.
+"""Caches what a client knows of the cluster's nodes, topics and leaders, and decides when to ask for it again.
 
-Any node can answer a metadata request (`routed_request`). The node that announced a newer version is asked first,
-then the node that answered last, and nodes that did not answer last of all. The cache drops replies that are older than
-what it has, and leaders of older epochs. It only goes back if the controller's own metadata or epochs stay older, or a
-single node names older epochs: then the cluster has come back from old disk images.
+Clients need the metadata to send each request to the right node. Any node can answer, but a node may be behind or cut
+off. The *version* of the metadata is their offset in the metadata log, and nodes announce new versions to their
+subscribers. The node that announced a newer version is asked first, then the node that answered last, and nodes that
+did not answer last of all. The cache drops replies that are older than what it has, and leaders of older epochs.
+
+There is one exception, a *rollback*: a cluster that has come back from old disk images really has older metadata, and
+the cache would ignore them for ever. So it forgets its versions and epochs if the controller itself keeps answering
+with older ones for `ROLLED_BACK_AFTER`, or if the only node of a cluster names older epochs.
 
 ============================================= =======================================================================
 event                                         next metadata request
@@ -46,7 +50,7 @@ REFRESH_INTERVAL = 30.0
 REFRESH_BACKOFF = 0.02
 """Least seconds between a reply and the next request."""
 NEWS_BACKOFF = 0.002
-"""The same, if the next reply will differ: a newer version was announced, or the client uses another topic."""
+"""Least seconds between a reply and the next request, if a newer version was announced or a new topic is used."""
 URGENT_SHARE = 0.1
 """While a partition has no leader: the pause between two requests, as a share of the time that this has lasted."""
 URGENT_BACKOFF_MAX = 1.0
@@ -73,7 +77,7 @@ class LeaderAndEpoch(msgspec.Struct, frozen=True, gc=False):
 
 
 class TopicView(msgspec.Struct, frozen=True):
-    """A topic as in the latest metadata."""
+    """One topic as the latest metadata describe it. It has nothing to do with SQL views."""
 
     name: str
     topic_id: str

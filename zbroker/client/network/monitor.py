@@ -1,4 +1,4 @@
-"""Opens and closes the socket that gets the events of another socket. Never interprets a connection's events.
+"""Opens and closes a ZeroMQ socket monitor, through which a client learns of connects, disconnects and handshakes.
 
 libzmq's threads, which serve all clients of the process, block for as long as nobody can take an event. So a monitor
 exists before the first event, takes any number of events, and stays until the last one.

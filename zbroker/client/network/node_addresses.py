@@ -1,4 +1,4 @@
-"""At which addresses this client reaches the nodes.
+"""Chooses the address at which this client reaches each node, and reports nodes that it cannot reach at any.
 
 The metadata have the addresses of the cluster's configuration (`advertised`). A node in a container, behind NAT, or
 with a name that only its own network resolves cannot be reached there from everywhere. The advertised address is tried
@@ -190,7 +190,7 @@ class NodeAddresses:
         return None
 
     def never_reached_error(self, address: Address | None) -> ServersUnreachable | None:
-        """The same error, but only if the node has never answered this client at any address."""
+        """Returns `unreachable_error`, but only if the node has never answered this client at any address."""
         error = self.unreachable_error(address)
         if error is None:
             return None
@@ -215,7 +215,7 @@ class NodeAddresses:
                 yield address
 
     def _identified_alternatives(self, advertised: Address, node: messages.Node) -> Iterator[Address]:
-        """The same without addresses that may belong to other nodes."""
+        """Yields the other addresses that are known to be this node's, the best first."""
         for address, hello in self._network.hellos.items():
             if address != advertised and self._is_node(node.name, hello):
                 yield address

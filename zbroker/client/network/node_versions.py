@@ -1,4 +1,8 @@
-"""Makes the error with which a client refuses a node before 0.28. Such a node may ignore fields of requests."""
+"""Helps a client to refuse nodes older than 0.28, which may silently ignore fields of its requests.
+
+A client learns a node's version from the hello that begins each connection. Most requests follow the hello without
+waiting for its reply. A request of a transaction has to wait, since an old node might store its records as plain ones.
+"""
 
 from __future__ import annotations
 

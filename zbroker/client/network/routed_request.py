@@ -1,7 +1,11 @@
-"""One request, sent to the node that can answer it and repeated until one does.
+"""Sends one request to a node that can answer it, and repeats it until a node does or its time is up.
 
-The `Route` of a `RoutedRequest` names the nodes: the leader of a partition, the coordinator of a group, one node or any
-node. `on_complete` is called exactly once. A `RoutedRequest` does no I/O: it sends through the `NetworkClient`.
+Nodes fail and leaders move, so most of a client's requests need the same retries. A `Route` says which nodes can
+answer: the leader of a partition, the coordinator of a group, one node or any node. A *round* tries each of them. To
+*hedge* is to ask the next node while the first is still silent, so that a dead node does not cost a whole timeout.
+
+`on_complete` is called exactly once, unless the request is cancelled. The request does no I/O: it sends through the
+`NetworkClient`.
 
 ======= ============================================ ======= ===========================================================
 state   on                                           next    effect
@@ -45,7 +49,7 @@ ATTEMPT_TIMEOUT = 5.0
 HEDGE_DELAY = 0.1
 """Seconds without an answer after which a second node is asked as well."""
 HEDGE_DELAY_MORE = 0.05
-"""The same for each further node."""
+"""Seconds without an answer after which each node beyond the second is asked as well."""
 UNKNOWN_GRACE = 1.0
 """Seconds for which "unknown topic" or "unknown queue" is not final: it may be too new for the node to know."""
 

@@ -1,7 +1,8 @@
-"""Where requests go: to any node, to one node, or to a partition's leader (`routed_request.Route`).
+"""Tells a `RoutedRequest` which nodes to ask: any node, one given node, or a partition's leader.
 
-Each route reads the metadata, and has them refreshed if a node's error shows that they are old. The route to a group's
-coordinator is `coordinator_locator.CoordinatorLocator`.
+Each class here is a *route* (`routed_request.Route`). `find` returns the addresses to try, the best first, and is
+called again for each round of attempts. A route reads the client's cached metadata, and has them refreshed if a node's
+error shows that they are old. The route to a group's coordinator is `coordinator_locator.CoordinatorLocator`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 A timeout closes the connection, and the node's answers are lost with it. Without a longer wait, a client would never
 get an answer that takes a busy node longer than the timeout.
+
+A node is *late* if a request to it was overdue, and the node is heard again after at least `SILENCE_MIN`. A node that
+is late twice within `SLOW_FOR` is *slow* for that long, and its requests get `ALLOWANCE` more seconds.
 """
 
 from __future__ import annotations

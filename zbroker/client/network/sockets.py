@@ -1,8 +1,9 @@
-"""A client's sockets: for each node a DEALER for requests, and a SUB if the client subscribes to anything there.
+"""Owns a client's ZeroMQ sockets: for each node a DEALER for requests, and a SUB if the client subscribes to pushes.
 
-Belongs to the client's thread (`connection`). Carries out the effects that the core leaves in its `NetworkClient`, and
-passes on what arrives. Host names are resolved in threads of their own, never by libzmq. If a name has several
-addresses, they are tried one after the other. Never decides what to send, and never retries.
+It runs on the client's thread (`connection`). The pure core leaves *effects* in its `NetworkClient`: messages to send,
+connections to close and subscriptions to change. This module carries them out, and passes on what arrives. It never
+decides what to send, and never retries. Host names are resolved in threads of their own, never by libzmq. If a name has
+several addresses, they are tried one after the other. "Outbox" here is only a socket's queue of unsent messages.
 
 A DEALER is closed when its connection is lost or refused, or when an answer is overdue. The next message opens another,
 so that a node which restarts gets nothing that was queued for it before. A socket that cannot be opened (no file
@@ -61,8 +62,11 @@ a connection after 15 s without an answer. If the queue was full then, libzmq 4.
 HELD_MIN = 2.5
 """A handshake that fails after so many seconds has timed out, as at a node that does not know its users yet."""
 SUBJECT_BYTES_MAX = frames.SUBSCRIBER_BYTES_MAX - len(frames.CLUSTER_SUBJECT) - frames.SUBJECT_EXTRA
-"""Of the partitions that are subscribed to at one node. Further ones get no pushes, and so are fetched: the node would
-close the SUB each time it connects, and bar its key."""
+"""The most bytes of partitions' subjects that are subscribed to at one node.
+
+Further partitions get no pushes, and are fetched instead. If the limit were exceeded, the node would close the SUB each
+time it connects, and bar its key.
+"""
 SEND_HWM = 1000
 CONNECT_TIMEOUT = 2000
 """Milliseconds that a node has to accept a connection before the name's next address is tried."""

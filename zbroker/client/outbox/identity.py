@@ -74,7 +74,7 @@ class Identity(msgspec.Struct, frozen=True):
 def identify(saved: Identity | None, place: OutboxLocation, random: Callable[[], float]) -> tuple[Identity, str]:
     """Returns the identity to store, and the words of `difference_from` for a changed location.
 
-    A new, copied or moved outbox gets a new `first_epoch`. `random` returns a number from 0 to below 1.
+    A new outbox, or one whose location differs, gets a new `first_epoch`. `random` returns a number from 0 to below 1.
     """
     difference = "" if saved is None else place.difference_from(saved.place)
     if saved is None or difference:

@@ -1,8 +1,13 @@
-"""The producer's buffer: one open batch per partition. The application fills batches, the client's thread sends them.
+"""Buffers a producer's records in batches, between the application's `send` and the client's thread, which sends them.
 
-Owns the open batches, the memory budget and the waits for free memory. Application threads and the client's thread meet
-here. They take a lock when a batch is opened, sealed or finished, but not for a record on the fast path
-(`Producer.send`), which goes through the batch's appender (`batch_appender`). Never sends a batch.
+Each partition has at most one *open* batch, which takes records. It is *sealed*, and takes no more, when it is full, or
+when its *linger* (the wait for further records) is over and it can be sent. It is *finished* when its records are
+acknowledged or have failed. Until a topic's partitions are known, one batch takes all its records, and is divided
+later.
+
+This module owns the open batches, the memory budget and the waits for free memory. The threads take a lock when a batch
+is opened, sealed or finished. A record on the fast path of `Producer.send` needs no lock, since it goes through the
+batch's appender (`batch_appender`).
 
 Memory: an open batch reserves the most that it may hold. Once sealed it reserves its real size, and once finished
 nothing. The n-th batch to be open is limited to 1/(8n) of the buffer, so that a thousand partitions can share it and
@@ -58,11 +63,14 @@ OPEN_TIME_DIVISOR = 8
 """A batch stays open for at most `delivery_timeout` divided by this. Its records expire together, so a record that was
 sent a moment ago must not share a batch with one that has waited through an outage."""
 KEPT_OVERHEAD = 2 << 10
-"""Bytes that a batch's own objects take. They count once it is kept, since a long outage leaves many small batches."""
+"""Bytes that a batch's own objects take.
+
+They count once the batch is *kept*, or retried beyond its deadline, since a long outage leaves many small batches.
+"""
 REFUSED_WAKE_INTERVAL = 1.0
 """Seconds between two wakes of all waiting sends while a topic is refused. No finished batch may come to wake them."""
 CALLBACK_CHECK_INTERVAL = 5.0
-"""Seconds between two checks whether a callback blocks the thread."""
+"""Seconds between two checks whether an `on_delivery` blocks the client's thread."""
 BUFFER_DIVISOR = 8
 """A new batch may reserve at most `buffer_bytes / (BUFFER_DIVISOR * open batches)`."""
 SETTINGS_WAIT = 2.0

@@ -1,8 +1,9 @@
-"""Appends records to an open batch, as fast as Python can.
+"""Appends records to an open batch without a lock, because a lock would be a large part of the cost of a `send`.
 
-An appender takes a token for each call instead of waiting for a lock. It does so by deleting an attribute, which is
-atomic, and cheaper than any call. A second thread or a signal's handler finds no token, and gets `BatchEnded`. The
-accumulator then seals the batch and opens another batch, so that no thread ever waits for an appender.
+Several threads may send at once, and a signal's handler may send in the middle of another `send`. So each call first
+takes the appender's *token*, by deleting the attribute `_token`, and puts it back at the end. That is atomic, and
+cheaper than any call. A second thread or a handler finds no token, and gets `BatchEnded`. The accumulator then seals
+the batch and opens another batch, so that no thread ever waits for an appender.
 
 An appender must not be a generator. Python lets a second thread resume a generator while a debugger traces its `yield`,
 and then crashes.
@@ -14,6 +15,9 @@ callback without a value do not count.
 Timestamps: the appender reads the clock for each of a batch's first records, and after that every few records. It reads
 it as well once the client's thread has set `ProducerBatch.must_check`, so that timestamps are at most a few
 milliseconds old.
+
+Neighbouring records mostly share their timestamp and headers. So these are stored as *marks*: a dict from a record's
+index to the value that holds from that record on. `{0: 1000, 3: 1001}` gives the first three records the time 1000.
 """
 
 from __future__ import annotations
@@ -30,11 +34,11 @@ from zbroker.client.records import Headers
 RECORD_OVERHEAD = 16
 """Bytes that a record takes in addition to its key, value and headers, by estimate."""
 HEADER_OVERHEAD = 8
-"""The same for a header, in addition to its name and content."""
+"""Bytes that a header takes in addition to its name and content, by estimate."""
 EXACT_CLOCK_RECORDS = 64
 """For so many records of a batch the clock is read each time."""
 COARSE_CLOCK_BYTES = 8192
-"""Bytes of records between two readings after that."""
+"""Bytes of records between two readings of the clock, once a batch has `EXACT_CLOCK_RECORDS` records."""
 
 LOCK_FREE: bool = getattr(sys, "_is_gil_enabled", lambda: True)()
 """Whether appenders may be used without the lock. Sealing relies on the GIL to order it with an append."""

@@ -1,10 +1,12 @@
-"""`send_many`: appends a list of values to batches, a slice at a time.
+"""Carries out `send_many`: appends a list of values to the producer's batches, many at a time.
 
-Owns which values are still to be appended. When the buffer is full, the caller waits, in a thread or in an event loop,
-and then continues with the rest. Never waits itself.
+Appending a *slice* of up to `SLICE_MAX` values in one call is much faster than appending each. The module never waits.
+When the buffer is full, `advance` returns, and the caller waits in its thread or event loop and calls again.
 
-Each step appends the next values of the list, so whatever happens between two steps finds no value ahead of its turn.
-Values with keys are grouped by partition, and therefore the slices of such a *run* are appended in one step.
+After each step, the appended values are exactly the first values of the list. So `BufferFull` can say how many were
+accepted. Values with keys go to different partitions. A *run* here is a stretch of the list that is grouped by
+partition, and all its slices are appended in one step, or none. With a callback, a common timestamp or some missing
+keys, the values are appended one by one.
 """
 
 from __future__ import annotations
@@ -119,7 +121,7 @@ class BulkSend:
         return max(1, min(SLICE_MAX, most // SLICES_A_BATCH // self._size_at(first)))
 
     def _run_length(self, first: int) -> int:
-        """The same for a run. It leaves room for later values that are larger."""
+        """Returns how many values make a run, judging by the record at a position. Leaves room for larger values."""
         return max(1, min(RUN_MAX, self._run_bytes * 3 // 4 // self._size_at(first)))
 
     def _size_at(self, position: int) -> int:

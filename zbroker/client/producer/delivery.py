@@ -1,7 +1,9 @@
-"""A batch from its first record to its place in the log, and the `Delivery` by which applications follow a record.
+"""Defines a producer's batch in memory, and the `Delivery` through which an application learns a record's outcome.
 
-Owns a batch's state and the waits for its outcome. Application threads fill a batch without a lock (`batch_appender`).
-The client's thread encodes it and sends it. It is sealed once and finished once:
+A `Delivery` is only a batch and an index in it, so that a `send` needs no future of its own. Application threads fill a
+batch without a lock (`batch_appender`), and the client's thread encodes and sends it. A batch is *divided* if its
+records turn out to belong to several partitions, are too large together, or partly misfit a schema. Its deliveries then
+follow `moved_to` to the new batches. A batch is *settled* once it is finished or divided:
 
 =========== ============================================ ========================================================
 state       who may touch it                             what marks it

@@ -1,7 +1,9 @@
-"""Which batches of a queue are given up when their time is up. Pure.
+"""Decides which of a producer's waiting batches fail when their deadline has passed. Pure.
 
-Without a `delivery_timeout` from the program, a batch is given up only if the program is told at once of each of its
-records. Otherwise the whole batch is *kept*: it stays in its place, with its sequence, until it has an outcome.
+If the program has set a `delivery_timeout`, or uses transactions, they all fail. Otherwise a long outage must not lose
+records that nobody looks at. So a batch then fails only if it is *watched*: each of its records has an `on_delivery`,
+or a call that is waiting for it. Any other batch is *kept*. It stays in its place, with its sequence, and is retried
+until it has an outcome. The queues are ordered by age, so kept batches are at the front.
 """
 
 from __future__ import annotations

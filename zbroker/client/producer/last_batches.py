@@ -1,7 +1,9 @@
 """Checks before a commit that the partitions still have a transaction's acknowledged batches.
 
-A log that has lost a batch refuses the producer's next batch. No batch follows a transaction's last batch, so that
-batch is sent again, and the leader must answer that it is a duplicate. This needs no right to read.
+A node that restarts from an old disk image has lost acknowledged batches, and a commit would then make only a part of
+the transaction visible. A log that has lost a batch refuses the producer's next batch as out of order. But no batch
+follows a transaction's last batch in a partition. So that batch is sent again, and the leader must answer that it is a
+duplicate at the same offset. Unlike a fetch, this needs no right to read.
 
 A log loses batches only with a restart or a new leader. So nothing is sent while connections and leader epochs stay.
 """

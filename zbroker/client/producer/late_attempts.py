@@ -1,13 +1,17 @@
-"""Keeps a chain of gapless producers from repeating a batch whose timed-out attempt reaches the log late.
+"""Keeps a series of `GaplessProducer`s from storing a batch twice when a timed-out attempt reaches the log late.
 
-A gapless producer stops at a misfit, and its owner reads the log and continues with a new producer. If the refused
-batch had an attempt without an answer, that attempt can still be appended once the schema is loosened.
+A gapless producer stops as soon as a topic's schema refuses one of its records, so that nothing is stored behind the
+gap. The program that owns it then reads the log to see what was stored, and continues with a new producer. But the
+refused batch may have had an earlier attempt that got no answer. That *late attempt* may still be on its way, and would
+be appended if the schema were loosened meanwhile. The new producer would then store the same records again.
 
 So the new producer continues the old producer's id with a higher epoch, and its first batch fences the late attempts.
 Until then its batches name the first late batch in `Produce.replaces`. If the log has that batch, the leader answers
 `Conflict`. The producer then stops too, its owner reads the log again, and the next producer names the next late batch.
 
 Only one producer of a chain runs at a time, and only that producer's thread uses this state.
+
+Only one producer of a series runs at a time, and only that producer's thread uses this state.
 """
 
 from __future__ import annotations

@@ -1,8 +1,12 @@
 """Predicts whether a record stays alone, so that a producer with the default linger can send it at once.
 
-A record that leaves ahead of its burst costs the node a second flush. An idle producer cannot see the burst coming, so
-it goes by its past: lone records earn credit, and records that follow each other within the linger cost ten times as
-much. Whatever a program sends, wrong predictions therefore add at most one flush to ten.
+A batch usually *lingers* a few milliseconds for further records. That only adds latency for a program that sends one
+record now and then. But if the first record of a *burst* (several records within one linger) leaves at once, it costs
+the node a second flush.
+
+An idle producer cannot see a burst coming, so it goes by its past. Each batch that begins outside a linger earns 1
+credit, each burst costs `BURST_COST`, and a record leaves at once while the credit is positive. So a burst has to be
+paid for by about ten lone records, and wrong predictions add at most about one flush to ten.
 """
 
 from __future__ import annotations

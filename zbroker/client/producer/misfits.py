@@ -1,4 +1,8 @@
-"""Decides which records of a batch a topic's schema has refused, and words their errors."""
+"""Decides which records of a batch a topic's schema has refused, and words their errors.
+
+A *misfit* here is a record whose value does not fit the schema. The leader refuses the whole batch, and lists the
+misfits' indexes in its error. The producer fails only these records, and sends the others again.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,14 @@
-"""Takes sealed batches from the accumulator, gives them to their partitions, and reports their outcome.
+"""Runs a producer's core: takes sealed batches from the accumulator, has them sent, and reports their outcome.
 
-Does no I/O: it is given the time and leaves requests in the `NetworkClient`. Each partition has a `Sender`, which
-decides when a batch is sent and what an answer means. Batches of a topic whose partitions are not known yet wait here,
-and the topic's later batches wait behind them.
+The accumulator is the buffer that `send` fills, and a batch is sealed when it takes no more records. Each partition has
+a `Sender`, also called its queue here, which decides when a batch is sent and what an answer means. `send` does not
+wait for metadata, so a batch may belong to a topic whose partitions are not known yet. It waits here, and is divided
+among the partitions later. The topic's later batches wait behind it, so that records stay in order.
+
+If a topic does not exist, its batches fail, and an ordinary producer forgets its senders. The last acknowledged offsets
+are remembered, to warn if the topic comes back from a backup that lacks them.
+
+The loop does no I/O: it is given the time, and leaves requests in the `NetworkClient`.
 """
 
 from __future__ import annotations
@@ -43,7 +49,10 @@ from zbroker.protocol.messages import ProduceReply
 FORGOTTEN_MAX = 1000
 """For how many partitions without a sender the last acknowledgement is kept."""
 DELETED_MAX = 10
-"""For how many deleted topics it is kept. A restore then still gets a warning, and passing topics leave nothing."""
+"""For how many deleted topics the last acknowledgements are kept.
+
+A restore of such a topic can then still get a warning, while many short-lived topics cannot fill the memory.
+"""
 SUSPENSION_MAX = 86_400.0
 """Longest stop of the process, in seconds, that does not count against `delivery_timeout`. It is far less than
 `PRODUCER_EXPIRY`, after which a partition would append a repeated batch twice."""

@@ -1,7 +1,9 @@
-"""Sends the batches of one partition, in order and each exactly once.
+"""Sends the batches of one partition to its leader, and retries them. With `acks="all"`, each is stored once, in order.
 
-A batch gets its sequence when it is first sent. At most `MAX_IN_FLIGHT` batches are unacknowledged, and every
-attempt to send a batch has the same bytes. On a slow link, `send_window` allows fewer.
+As with Kafka's idempotent producer, a batch has the producer's id, an epoch and a *sequence*, which counts records. The
+leader accepts only the next sequence, and recognises a repeated batch as a duplicate. A batch gets its sequence when it
+is first sent, and a retry has the same bytes. At most `MAX_IN_FLIGHT` batches are unacknowledged, and on a slow link
+`send_window` allows fewer. A *misfit* is a record that the topic's schema refuses.
 
 =============== ============================================================ ===========================================
 answer          meaning                                                      effect
@@ -43,6 +45,11 @@ that sequence. Their records then fail with an unknown outcome, and are not stor
 A transactional producer has neither: only its coordinator changes the epoch, and a failed batch aborts the transaction.
 A *gapless* producer fails a partition for good when its log may have lost acknowledged batches, and at a
 misfit. It leaves the copies that may still be on their way to its successor: see `late_attempts`.
+
+A transactional producer has no epoch bumps, and does not continue after a gap or a misfit: only its coordinator changes
+the epoch, and a failed batch aborts the transaction. A *gapless* producer (`GaplessProducer`) fails a partition for
+good when its log may have lost acknowledged batches, and at a misfit. Its successor deals with the copies that may
+still be on their way: see `late_attempts`.
 """
 
 from __future__ import annotations
@@ -99,9 +106,13 @@ producer's batches, so it recognises any retry as a duplicate."""
 OUT_OF_ORDER_CONFIRMATIONS = 3
 """Refusals in a row, as out of order, after which a batch behind a gap is certainly not in the log."""
 CONFIRMATION_PAUSE = 0.1
-"""Seconds between them."""
+"""Seconds between two attempts that confirm that a batch is out of order."""
 SLOWED_MIN, SLOWED_MAX = 0.25, 8.0
-"""Seconds from one extension of deadlines to the next, and between two answers of a node that slows all the time."""
+"""Limits for extending deadlines while a node slows the producer to its user's rate.
+
+Deadlines are extended at most every `SLOWED_MIN` seconds, by the time since the last extension. If that time is above
+`SLOWED_MAX`, the producer was not slowed all along, and only `SLOWED_MIN` is added.
+"""
 PRODUCER_EXPIRY = 7 * 86_400.0
 """Seconds for which a partition that runs remembers an idle producer (`LogSettings.producer_expiry`)."""
 REPLY_MARGIN = 2.0
@@ -729,7 +740,7 @@ class Sender:
         self._sequence_gap = False
 
     def _bump_epoch(self) -> None:
-        """See the module."""
+        """Begins the next producer epoch, in which the unacknowledged batches are sent again from sequence 0."""
         self._restart_sequences()
         self.epoch += 1
         self._context.late_attempts.note_epoch(self.epoch)

@@ -1,4 +1,8 @@
-"""Partitions that take no records at present, and why. The log says so long before the records' time is up.
+"""Tracks the partitions that do not take a producer's records at present, and logs why.
+
+A producer retries for minutes or for ever, for example while a partition has no leader or its disk is full. Without a
+warning, the program would seem to hang. The reasons also go into the errors of waits that time out, and tell the
+accumulator which topics must not use up the buffer of the others.
 
 If no node answers at all, the metadata's warning names that cause, and no partition is blamed.
 

@@ -1,7 +1,13 @@
-"""`Transaction`: the block in which a transactional producer sends.
+"""Provides `Transaction`, the context manager in whose `with` block a transactional producer sends.
 
-Owns the waits at the block's ends, and the errors that they raise. The `transaction_manager` decides what is sent when,
-and a consumer's `transaction_input` decides which offsets a block may commit.
+This runs in the application's threads or tasks. Entering the block waits until the producer's earlier transactions have
+ended, since it has one at a time. Leaving it commits, or aborts after an error, and waits for the outcome. The
+`transaction_manager` on the client's thread talks to the coordinator.
+
+A block may also commit a consumer's offsets. The consumer's `transaction_input` decides which offsets it may commit,
+and a `Claim` is this block's use of that consumer. If the block fails, the consumer has to return the same records
+again. So the block reports its outcome to the consumers that were passed to it. It also reports a failure to the
+process's other consumers with uncommitted records, since it may have failed before it could name them.
 """
 
 from __future__ import annotations
@@ -45,7 +51,7 @@ Refusals = tuple[type[ZBrokerError], ...]
 SEND_MANY_REFUSALS: Refusals = (InvalidRequest, InvalidTimestamp, InvalidTopic, SerializationError)
 """Errors that `send_many` raises before it has taken any record. They leave the transaction open."""
 SEND_REFUSALS: Refusals = (*SEND_MANY_REFUSALS, MessageTooLarge, UnknownPartition)
-"""The same for `send`."""
+"""Errors that `send` raises without having taken the record. They leave the transaction open."""
 FORKED_TRANSACTIONS = (
     "the process forked, and a producer's transactional_id and transactions stay with the parent; open a producer with "
     "another id in the child"
@@ -112,7 +118,7 @@ class Transactions:
         unheard[state] = None
 
     def check_unheard(self) -> None:
-        """Raises the error of such a commit if it has failed since, and nobody has asked for its `outcome`."""
+        """Raises the error of a commit that has failed after its block was left, unless its `outcome` was asked for."""
         failed = [state for state in list(self.manager.unheard) if state.error is not None]
         for state in failed:
             self.manager.unheard.pop(state, None)

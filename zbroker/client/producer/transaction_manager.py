@@ -1,7 +1,11 @@
-"""A transactional producer's dealings with its coordinator: its id and epoch, and the end of each transaction.
+"""Registers a transactional producer with its coordinator, and has each of its transactions committed or aborted.
 
-Does no I/O. Transactions stand in line, and every unfinished batch belongs to the first. Application threads only add
-to the line and set fields of their `TransactionState`; the client's thread decides.
+Registering the transactional id gives the producer its id and epoch, and fences any earlier producer with that name. A
+producer has one open transaction at a time. Those of other threads wait in a first-in, first-out *line*, so every
+unfinished batch belongs to the first. A transaction's *end* is the request that commits or aborts it.
+
+Application threads only add to the line and set fields of their `TransactionState`. The client's thread makes all
+decisions, without I/O, and reports "aborted" only if the transaction cannot have been committed.
 
 ============================================= =========================================================================
 event                                         effect
@@ -54,7 +58,7 @@ class TransactionState:
 
     def __init__(self, hurry: Callable[[], object]) -> None:
         self.hurry = hurry
-        """Has the client's thread send what lingers, and look at this."""
+        """Wakes the client's thread, which then sends the lingering batches and looks at this transaction's fields."""
         self.calls: set[object] = set()
         """Threads or tasks that may be adding to it. It does not end before they have returned."""
         self.timeout_ms: int | None = None
@@ -93,7 +97,7 @@ class TransactionState:
 
 
 class TransactionManager:
-    """See the module. To the `Sender`s it is the producer's identity."""
+    """The transactions of one producer. It also supplies the producer id and epoch to the `Sender`s."""
 
     def __init__(
         self, transactional_id: str, transaction_timeout: float, attempt_timeout: float, hurry: Callable[[], object],
