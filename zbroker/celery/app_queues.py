@@ -1,7 +1,9 @@
-"""Learns an exchange's bindings from the apps' `task_queues`.
+"""Finds out which queues are bound to an exchange, from the `task_queues` of this process's Celery apps.
 
-Other brokers keep the bindings that workers declare. Here each process has its own, and Celery declares too few: only
-the queue that a call names, no `Broadcast` queue, and none for a retry in a pool's child.
+In AMQP's model, which Celery uses, a task is sent to an *exchange*, and *bindings* route it to queues. RabbitMQ stores
+the bindings that workers declare. zbroker does not, so each sending process has to know them itself. But Celery
+declares too few there: only the queue that a call names, no `Broadcast` queue (of which each worker gets a copy), and
+none for a retry in a pool's child. Without this module, such tasks would reach no queue.
 """
 
 from __future__ import annotations

@@ -1,6 +1,12 @@
-"""`Channel`: AMQP's verbs, as Kombu calls them, on work queues and mailboxes.
+"""Implements Kombu's `Channel`, through which Celery declares queues, and sends, receives and acknowledges messages.
 
-A channel owns its consumers, and the messages that Celery has got and not settled.
+Kombu is Celery's messaging library, and its methods are those of AMQP. A durable queue becomes a *work queue*, a queue
+of zbroker whose jobs are the messages. A temporary queue, as for commands and replies, becomes a *mailbox* in this
+process's memory. Exchanges and bindings exist only in this process.
+
+A channel owns its consumers, and the messages that Celery has got and not yet *settled* (acknowledged or rejected).
+Celery's prefetch count limits these. Acknowledging finishes the job, rejecting makes it dead or retries it, and closing
+the channel releases it. Celery's loop calls `ask` to request jobs, and `deliver` to get one message.
 """
 
 from __future__ import annotations
@@ -56,7 +62,7 @@ class _Letter(NamedTuple):
 
 
 class Channel(virtual.Channel):  # type: ignore[misc]
-    """See the module."""
+    """One of Kombu's channels, with its consumers and its unsettled messages."""
 
     do_restore = False  # `close` gives the messages back
 

@@ -1,6 +1,15 @@
-"""`Namespace`: what all of a program's connections to one namespace share, and the names of its topics.
+"""Keeps what all of a program's Celery connections to one namespace share: clients, declarations and topic names.
 
-Celery opens a dozen connections in a process. They all use the clients of one `Process`.
+A *namespace* is the path of the broker's URL, and the prefix of its topics' names. Celery opens a dozen connections in
+a process, and forks. So the `Namespace` has the declarations, which a child inherits, and each process has one
+`Process` with its own clients. That creates topics and queues on first use, and sends the records.
+
+Durable queues are *work queues* of zbroker, with a topic for each priority. Temporary queues are *mailboxes* in memory,
+whose messages travel on three *shared topics*. How long a send waits depends on its sender:
+
+- Ordinary code waits for the commit for up to `delivery_timeout`.
+- A running task waits through any outage, since Celery would otherwise give up the rest of its chain or its retry.
+- Events and answers to commands are sent *hastily*: without waiting, and they are dropped if that fails.
 """
 
 from __future__ import annotations
@@ -46,7 +55,7 @@ log = logging.getLogger("zbroker.celery")
 
 
 class Namespace:
-    """See the module. A forked child keeps the declarations, since Kombu does not repeat them there."""
+    """One namespace's names and declarations. A forked child keeps these, since Kombu does not repeat them there."""
 
     def __init__(self, options: Options) -> None:
         self.options = options

@@ -22,7 +22,7 @@ _PORT = 5550
 
 
 class Options(msgspec.Struct, frozen=True):
-    """See the module. Connections with equal options share their clients."""
+    """The checked options of a connection. Connections with equal options share their clients."""
 
     servers: str | None
     namespace: str

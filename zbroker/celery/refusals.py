@@ -1,4 +1,8 @@
-"""What the transport does not offer. Each is refused as early as it shows, with the alternative."""
+"""Refuses the Celery features and versions that this transport does not support, and names the alternative.
+
+They would otherwise be ignored silently, or fail obscurely later. So each is checked as early as possible: when the
+transport is loaded, when a worker starts, or when an exchange or a queue is declared.
+"""
 
 from __future__ import annotations
 

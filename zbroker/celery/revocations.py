@@ -1,7 +1,9 @@
-"""Takes Celery's command `revoke` to the queues, and their answer back to Celery.
+"""Makes Celery's command `revoke`, which cancels a task, last for as long as the task waits in the cluster.
 
-Workers forget a revocation after three hours, and a task may wait in the cluster for much longer. So the sender of the
-command also has the queues store it. They hand out the task at once with a mark, and the worker discards it.
+Celery broadcasts the command to its workers, which forget it after three hours. A task may wait in the cluster for much
+longer, and would then run. So the sender of the command also has zbroker's queues store the revocation. A queue then
+hands out the task at once with the header `REVOKED_HEADER`, and the worker discards it. Celery's commands travel
+through exchanges whose names end in `.pidbox`.
 """
 
 from __future__ import annotations

@@ -26,7 +26,10 @@ log = logging.getLogger("zbroker.celery")
 
 
 class Source:
-    """See the module. Celery's loop calls the methods, and the client's thread brings the jobs and calls `wake`."""
+    """One queue's jobs for one channel.
+
+    Celery's loop calls the methods. The client's thread brings the jobs, and calls `wake`.
+    """
 
     def __init__(self, queue: str, open_worker: Callable[[], QueueWorker[bytes]], wake: Callable[[], None]) -> None:
         self._queue = queue

@@ -1,4 +1,9 @@
-"""`Transport`: one of Kombu's connections. It joins its channels to Celery's loop, and owns no client."""
+"""Implements the transport through which Kombu, Celery's messaging library, uses zbroker as its broker.
+
+A `Transport` is one of Kombu's connections. It owns no client, since all connections of a process share those of their
+`Namespace`. Its job is to join its channels to Celery's event loop. Messages arrive on other threads, which wake that
+loop through a descriptor. The loop then delivers one message at a time, and has the channels ask for more.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""What all clients have in common: they refuse pickling, notice a fork, and finish when the interpreter exits.
+"""Provides the base class of all clients, which lets them finish their work however the program ends.
 
-Owns the list of this process's open clients. Never touches a socket.
+A client sends from a background thread, so a program that simply ends would lose its last records and commits. This
+module keeps the list of the process's open clients, and hooks into the interpreter's exit, SIGTERM, forks and the
+garbage collector. It also refuses to pickle a client, and never touches a socket.
 
 =========================================== ==========================================================================
 how a client ends                           what happens to pending records and commits

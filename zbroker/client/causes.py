@@ -1,4 +1,9 @@
-"""Groups a cluster's findings by their cause, for people. Programs get every finding. Pure."""
+"""Groups a cluster's findings by their cause, for people. Programs get every finding. Pure.
+
+One fault often causes many findings. If a node is down, each topic that waits for it has a finding `no_leader`, and an
+operator should see these as consequences of `node_down`. The tables below say which codes can explain which. Each
+finding gets its best possible cause, unless that would make a cycle, and is listed under the root of that chain.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decides which errors a worker or an app with `wait_for_cluster` waits out, and logs the wait."""
+"""Decides which errors a worker or an app with `wait_for_cluster` waits out, and logs the wait.
+
+After a power cut, a program may start before the nodes. With that option it retries instead of failing, but only for
+errors that end once enough nodes run. A wrong key or a missing topic is still raised.
+"""
 
 from __future__ import annotations
 

@@ -1,9 +1,16 @@
-"""Sets how a process ends: not with 0 if it has lost records without being told, and by SIGTERM if that has ended it.
+"""Makes a process exit with a failure if it has silently lost records, and by SIGTERM if that signal has ended it.
 
-An exit hook cannot set the status, and ending the process there would skip the other hooks and lose what the program's
-files still buffer. So the hook changes the last steps of the process. Python exits with 120 if it cannot flush a
-standard stream at its end, as `sys.exit` documents. It clears `sys` after the program's modules, whose files are closed
-by then. A child that `multiprocessing` has forked calls `os._exit` instead.
+A script may send records and end without asking for their outcome. If they have failed, status 0 would tell cron or a
+shell that all went well, so the status becomes 120. And `termination` turns SIGTERM into `SystemExit`, while a service
+manager expects a stopped process to die by that signal.
+
+An exit hook cannot set the status. Ending the process there would skip the other hooks, and lose what the program's
+files still buffer. So the hook changes the last steps of the process:
+
+- For a loss, it makes the last flush of `sys.stderr` fail. Python then exits with 120, as `sys.exit` documents.
+- For SIGTERM, it puts an object into `sys` whose destructor sends the signal. Python clears `sys` after the program's
+  modules, whose files are closed by then.
+- A child that `multiprocessing` has forked skips these steps and calls `os._exit`, so that function is replaced too.
 """
 
 from __future__ import annotations

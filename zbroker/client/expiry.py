@@ -1,4 +1,9 @@
-"""Decides whether a period has lost records to retention or `delete-records`. Pure: see `admin.operations`."""
+"""Decides whether a period has lost records to retention or `delete-records`. Pure: see `admin.operations`.
+
+A reader that asks for last month would otherwise get fewer records without being told. The deleted records are gone, so
+the decision rests on the newest timestamp that they may have had. The log usually remembers it (`removed_until`).
+Otherwise the arrival of the next record stands in for it. A period that begins no later than that may lack records.
+"""
 
 from __future__ import annotations
 

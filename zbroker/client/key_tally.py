@@ -1,7 +1,9 @@
 """Collects which keys' records an app's pipeline or a bridge has processed, and which have failed. Pure.
 
-A sample of the keys' hashes goes into the next report to the nodes. From it, a node decides whether only a few senders
-are to blame for the failures, or the program itself.
+A *sender* here is a source of records, such as a device, and is known by its key. If only a few keys fail, those
+devices probably send bad data. If all fail, the program is probably wrong. A sample of the keys' hashes goes into the
+next report to the nodes (`outcomes`), which decide that. The sample has the lowest hashes, so that a key that sends
+often counts no more than any other.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ KEY_SHOWN = 100
 
 
 class KeyTally:
-    """The keys of one part's latest records. One thread notes them, and another one calls `take`.
+    """The keys of one pipeline's or bridge's latest records. One thread notes them, and another calls `take`.
 
     Attributes:
         room: how many more processed records it looks at before the next report.

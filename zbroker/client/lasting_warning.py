@@ -1,4 +1,8 @@
-"""Logs a trouble that lasts: once, then seldom, and when it is over. Times are monotonic seconds."""
+"""Logs a lasting problem, such as an outage, without flooding the log: at first, then seldom, and when it is over.
+
+A client that retries meets the same error many times a second, and calls `note` each time. During a *grace* period the
+problem is logged only as information, since short gaps in a network are usual. Times are monotonic seconds.
+"""
 
 from __future__ import annotations
 

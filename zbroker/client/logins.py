@@ -1,7 +1,9 @@
-"""Logins at a server that acts for its users: the Kafka gateway, `zbroker web` and `zbroker sql`.
+"""Checks users' logins at a server that acts for them: the Kafka gateway, `zbroker web` and `zbroker sql`.
 
-A password is a user's secret key. It is right if a node lets the server in with it. Each key has one client of the
-cluster, so that the nodes check the rights.
+A password is the secret key from the user's key file. The server cannot check it by itself, so it connects to the
+cluster with that key. The login succeeds if a node accepts the key, and names the same user. The server keeps that
+client, one for each key, and sends the user's requests through it, so that the nodes check the rights. Unknown keys are
+tried only a few at a time, so that wrong logins cannot flood the nodes with handshakes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,11 @@
 """Decides which value is the newest if a key is in several partitions of a topic, as after partitions were added.
 
-Queries, the web's last values and the bridges all ask here. Pure.
+Adding partitions sends a key's new records to another partition, and offsets cannot be compared across partitions. So
+the latest timestamp decides. A timestamp is *believable* if it lies between 2015 and a minute from now. If one of them
+is not, a clock was wrong, and the partition to which the key hashes now wins, provided that it has the key. Otherwise
+believable timestamps win over the others.
+
+Queries, the last values of `zbroker web` and the bridges all use this rule, so that they agree. Pure.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Finds out whether a reader with an end may leave partitions to the other members of its group.
 
-A killed or frozen member keeps its partitions until its session ends. Only a later heartbeat shows that it is alive.
+Such a reader, like `zbroker consume` in a group, stops when it has read its own partitions to their end. But a killed
+or frozen member keeps its partitions until its session ends, and their records would stay unread although the command
+has succeeded. So the reader looks at the other partitions with uncommitted records. It may stop if each has a member
+that has sent a heartbeat since the reader began to wait. If one has no member, it is *abandoned*.
 """
 
 from __future__ import annotations
@@ -29,7 +32,11 @@ def ends_of_others(
 
 
 def are_abandoned(admin: Admin, group_name: str, ends: dict[TopicPartition, int], waited: float) -> bool | None:
-    """Returns whether unread partitions have no member, or None while their member has been silent for `waited` s."""
+    """Returns whether some partition with unread records has no member.
+
+    Returns None if that is not known yet, because a member with such a partition has sent no heartbeat in the last
+    `waited` seconds.
+    """
     try:
         group = admin.describe_group(group_name)
     except UnknownGroup:

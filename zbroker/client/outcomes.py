@@ -1,4 +1,9 @@
-"""Tells all nodes how many records a pipeline or a bridge takes and sets aside. The nodes decide what is a finding."""
+"""Reports to all nodes how many records a pipeline or a bridge has processed, and how many of them have failed.
+
+A program that sets every record aside as failed still runs and has no lag, so it would look healthy. From these reports
+the nodes decide whether to show a finding. A *part* is one pipeline or bridge. The process counts totals, and each
+report has the differences since the last one. It is sent every second while the counts change, and otherwise every ten.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +21,13 @@ from zbroker.protocol.messages import OUTCOME_ERROR_MAX, OUTCOME_PARTS_MAX, KeyO
 
 INTERVAL_S = 1.0
 IDLE_INTERVAL_S = 10.0
-"""Nodes forget a part that they do not hear from."""
+"""Seconds between reports if nothing has changed. Nodes forget a part that they do not hear from."""
 
 Totals = Mapping[tuple[str, str], PartOutcomes]
-"""The counts since the process has started, by the topic for errors and the part's name. The keys are the new ones."""
+"""The counts since the process has started, by the topic for errors and the part's name.
+
+Only the sample of records' keys in each `PartOutcomes` is not cumulative: it has the keys since the last count.
+"""
 
 
 class OutcomeReports:

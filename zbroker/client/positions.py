@@ -1,11 +1,17 @@
-"""Positions that are kept outside the cluster, and where reading goes on from them. Pure, given a `History`.
+"""Checks a reader's stored position against a partition, and decides where reading goes on. Pure, given a `History`.
 
-An offset and a topic's id are not enough. A restore changes the id and keeps the records, and an old disk image keeps
-the id and gives the offsets to other records. So a position names the topic in which its record was first written (see
-`lineage`), and has a fingerprint of that record, which is compared with the record that the partition has there now.
+A bridge, for example, stores how far it has read outside the cluster. An offset and a topic's id are not enough for
+that. A restore changes the id and keeps the records, and an old disk image keeps the id and gives the offsets to other
+records. The reader would then repeat or skip records silently. So a position names the topic in which its record was
+first written (see `lineage`). It also has a *fingerprint* of that record, a digest and a timestamp, which is compared
+with the record that the partition has there now.
 
-Compaction may have removed that record. Then the position is wrong if the partition has a record before it that is
-newer than all records that were read.
+Say that a reader has positions behind offsets 9, 8 and 7, and the partition now has other records at 9 and 8, but the
+same at 7. Reading then goes on at 8, and the result says that records were lost. If no position matches, the place
+where the two histories part may be unknown.
+
+Compaction may have removed the record. Then the position is taken for wrong if the offsets that were read now have a
+record that is newer than all records that were read.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
-"""Runs coroutines without asyncio, so that work with the cluster reads from top to bottom and still does no I/O.
+"""Runs coroutines without asyncio, so that the same code works in a real process and in the simulator.
 
-Time and replies come from a `Loop`, which is a real process or a simulator. Stream tasks and the MQTT server run here.
+Stream tasks and the MQTT server send many requests one after the other, which is easier to read with `await` than with
+callbacks. But they must stay pure. So a coroutine waits only in `result_of`, which yields a function. The runner calls
+that function with a callback, and resumes the coroutine when the callback is called. Timers and replies come from a
+`Loop`. A `Job` here is just a coroutine, not a queue's job.
 """
 
 from __future__ import annotations

@@ -1,7 +1,19 @@
-"""The operations that erase records; see `operations`.
+"""Erases a topic's records of some keys or of a period, as operations of the admin client (see `operations`).
 
-The erasure's commit is the last step in the cluster. Whoever finds its name in the topic can rely on all earlier steps,
-and a process that is killed before the commit only has to begin again.
+An erasure is an entry in the topic's metadata, which covers the selected records below each partition's present end
+offset. The records may have copies elsewhere, so `erase` takes these steps:
+
+- It finds the topics for errors in which apps, bridges or the MQTT server have *set aside* some of the records.
+- It takes the partitions' end offsets.
+- With `once`, it fences any running load of that name, and refuses if that load has stored rows. `once` names both the
+  erasure and the load (`zbroker produce --once`) that will write the corrected rows. So repeating the two commands
+  neither erases the correction nor loads it twice.
+- In a compacted topic, it writes tombstones for the keys, so that readers that keep a table delete them too.
+- It erases the records that were set aside, unless that would hit other topics' records too, or is refused.
+- It commits the erasure, waits until the running replicas know it, and cleans this account's cache for queries.
+
+The erasure's commit is the last change in the cluster. So whoever finds its name in the topic can rely on all earlier
+steps, and a process that is killed before the commit only has to begin again.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
-"""The operations of `Admin` and `AsyncAdmin` on consumer groups; see `operations`.
+"""Lists, describes, resets and deletes consumer groups, as operations of the admin client (see `operations`).
 
 A group's offsets can be changed only while it has no members, because members would ignore the change.
+
+Stream apps and views mark their groups by their offsets' notes. A reset of these offsets is refused: an app keeps its
+positions elsewhere and would not notice, and a view would lose the state that is stored in its note.
 """
 
 from __future__ import annotations

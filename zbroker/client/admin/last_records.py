@@ -1,4 +1,9 @@
-"""Looks at a topic's end, for readers that have to know what a topic holds before they read it from its start."""
+"""Reads each partition of a topic backwards from its end, for as long as the records meet a condition.
+
+Some readers have to know what a topic holds before they read it from its start. For example, a topic may begin with
+plain records and end with versions of a table's rows, which need another treatment. At most `LAST_RECORDS_MAX` records
+of each partition are read.
+"""
 
 from __future__ import annotations
 

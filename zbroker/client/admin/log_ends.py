@@ -19,7 +19,7 @@ from zbroker.errors import ZBrokerError
 from zbroker.protocol import messages
 
 SEARCHED_BYTES_MAX = 4 << 20
-"""Of one fetch, however well it was compressed. A server's other requests wait while it is searched."""
+"""The most uncompressed bytes of one fetch that `may_hold_back` searches, since a server's other requests wait."""
 
 Ends = dict[TopicPartition, range | ZBrokerError]
 """The offsets from each partition's last stable offset to its high watermark, or why they are not known."""
@@ -27,7 +27,7 @@ Listed = dict[TopicPartition, messages.ListOffsetsReply | ZBrokerError]
 
 
 def list_ends(client: Admin, topics: Sequence[messages.Topic]) -> Listed:
-    """Returns what `take_ends` depends on, which also says where each log starts."""
+    """Returns each leader's answer about its partition's start and end offsets, or the error."""
     partitions = [NamedPartition.of(topic, part.partition) for topic in topics for part in topic.partitions]
     return cast("Listed", run_operation(client, lambda: list_offsets(partitions))) if topics else {}
 

@@ -1,4 +1,9 @@
-"""The admin client's operations that rebalance a cluster and remove nodes. `move_plans` makes their decisions."""
+"""Rebalances a cluster and removes nodes, as operations of the admin client (see `operations`).
+
+The client plans the moves of replicas. It first takes a *survey*: the metadata, and each living node's free space and
+partition sizes. `move_plans` computes the moves from that. They are sent to the controller, which carries them out
+without the client. No plan is made while a living node's sizes are missing, since it could fill a disk.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""Turns the nodes' answers into the planner's input, and describes plans and their progress. All of it is pure."""
+"""Computes which replicas to move for a rebalance or a node's removal, and describes such plans and their progress.
+
+The input is a `Survey`: the metadata, and what the nodes have reported about their disks. This module checks that the
+moves can finish and lose no records, converts the survey for the planner (`shared.placement`), and returns a move for
+each partition whose replicas differ from the planner's choice. A partition that is already moving counts as being at
+its `target`, and the bytes that it has still to copy do not count as free space. Pure.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,11 @@
-"""The requests of an admin client.
+"""Runs an admin client's core: sends each `AdminRequest` to the node that can answer it, and reports the outcome.
 
-An `AdminRequest` is sent as a `RoutedRequest`. A request that any node can answer may go to several nodes, the
-controller first, as its metadata are the newest. Requests that change something have a random id, by which the cluster
-recognises them when they are repeated.
+A request's *target* is one node, a partition's leader, a coordinator or any node. It is sent as a `RoutedRequest`,
+which finds that node and retries until the timeout. A request that any node can answer may go to several nodes, the
+controller first, as its metadata are the newest. Most requests that change the metadata have a random id, by which the
+cluster recognises them when they are repeated.
+
+Operations cannot sleep, so a request can also be *held* back: for a delay, or until the metadata have changed.
 """
 
 from __future__ import annotations

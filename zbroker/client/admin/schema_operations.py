@@ -1,4 +1,10 @@
-"""The operations of `Admin` on schemas."""
+"""Sets, checks, infers and removes a topic's schema, as operations of the admin client (see `operations`).
+
+Leaders refuse records that do not fit a topic's JSON Schema, so a wrong schema would stop working producers. Therefore
+a new schema is first tried on the topic's last `RECENT_RECORDS` records, unless it only warns or is forced. A *misfit*
+here is a record that does not fit. The schema is refused if there are *new* misfits: records that the present schema
+takes. *Old* misfits fit neither schema, and only get a warning.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +35,10 @@ from zbroker.shared.schemas.protobuf import ProtobufChecker, protobuf_schema
 
 RECENT_RECORDS = 1000
 LARGE_BYTES_MAX = 8 << 20
-"""Of the recent values over `VALUE_BYTES_MAX` together. A thousand would fill the memory, and decode for minutes."""
+"""The most bytes of large values (above `VALUE_BYTES_MAX`) in a sample.
+
+A thousand such values would fill the memory, and take minutes to decode.
+"""
 EXAMPLES = 3
 KEY_BYTES_SHOWN = 100
 

@@ -1,4 +1,9 @@
-"""The admin client's operations on services. Each node answers for its own copies, even without a controller."""
+"""Lists, restarts, stops and starts services, as operations of the admin client (see `operations`).
+
+A *copy* is a service on one node. Each node answers for its own copies, even without a controller, so all nodes are
+asked. If a node does not answer, the copies that the other nodes expect there get the state "unknown". A stop is stored
+in the metadata, so that it outlasts restarts. The client then polls the nodes until each has ended its copy.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Operations on users. Each reads the users, changes them, and begins again if somebody else was quicker."""
+"""Manages a cluster's users and their keys, passwords and rights, as operations of the admin client.
+
+Every change is a compare-and-set (`alter`): it reads all users with their version, computes the new users, and sends
+the differences. If somebody else has changed the users meanwhile, the cluster refuses that, and it begins again. Secret
+keys and passwords are made here, and the cluster gets only public keys and hashes.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +34,10 @@ PASSWORD_LENGTH = 20
 """Some devices take only 30 characters."""
 PASSWORD_BYTES_MAX = 65_535
 GENERATED_ITERATIONS = 101
-"""Nobody guesses a generated password, and after a fail-over all devices log in at once."""
+"""The hash's iterations for a generated password.
+
+They are few, because nobody guesses such a password, and after a fail-over all devices log in at once.
+"""
 GIVEN_ITERATIONS = 1000
 
 

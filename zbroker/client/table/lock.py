@@ -1,4 +1,8 @@
-"""`TableLock`: waits for a lock, and renews it from a thread of its own. `lease` has the decisions."""
+"""Provides `TableLock`: waits for a distributed lock in a table, and renews it from a thread of its own.
+
+`lease` has the protocol, and this module adds the waiting and the thread. The lock counts as lost once its ttl (time to
+live) passes without a renewal, or its key was overwritten. A lost lock is never held again.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,12 @@
-"""The revisions that a table's caller may still have, and that its copy does not vouch for. Pure.
+"""Keeps a table's compare-and-set from accepting a revision that now belongs to another value. Pure.
 
-A log that has lost its end gives the same offsets to other records. So a revision from an earlier copy, or from a
-write, is remembered with a hash of its value, until the caller reads the key again.
+A key's *revision* is the offset of its record, and `put(expected=7)` succeeds if the key is still at offset 7. But a
+log that has lost its end, as after an old disk image, gives the same offsets to other records. The caller may have read
+A at offset 7, while the key now has B at offset 7. The write would then overwrite B unseen.
+
+The client's *copy* of the table starts over when it notices such a loss. So the revisions of a dropped copy, and those
+that writes have returned, are remembered with a hash of their value. `is_reused` then reports the conflict, until the
+caller reads the key again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""`KeyValueTable`: a compacted topic as a dict with compare-and-set. The threads take turns here."""
+"""Provides `KeyValueTable`, which uses a compacted topic as a dict with compare-and-set, locks and watches.
+
+`reader` keeps a copy of the table in memory, `writer` appends records, and `lease` has the protocol of locks. They
+allow one operation at a time, so this module lets the application's threads take turns. Each watch has its own reader.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,14 @@
-"""A table's writes, as operations of an idempotent producer that has one record under way. Pure.
+"""Writes a table's keys, if necessary by compare-and-set, as an idempotent producer with one record in flight. Pure.
 
-A write that gets no answer is repeated unchanged, and the leader knows a duplicate. After a write that was given up,
-the next has a new producer epoch: it cannot pass for that one's duplicate, nor be overtaken by it. Each write
-has its own `PartitionWriter`, because the topic may have been created again since the last one.
+A key's *revision* is the offset of its record. A conditional write first compares the expected revision with the
+reader's copy of the table. It then asks the leader to append the record only if the key has no record behind the copy's
+position. If the leader refuses, the copy catches up, and the comparison is repeated. `Conflict` is raised only after
+the copy has caught up. Catching up before the first attempt is skipped while the copy has a `log_version`, by which the
+leader recognises that the copy was read from its present log.
+
+A write that gets no answer is repeated unchanged, and the leader recognises a duplicate. After a write that was given
+up, the next write has a new producer epoch. So it cannot pass for that write's duplicate, nor be overtaken by it. Each
+write has its own `PartitionWriter`, because the topic may have been created again since the last one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""What `QueueWorker` and `AsyncQueueWorker` have in common: their options, and everything but running handlers."""
+"""Provides what `QueueWorker` and `AsyncQueueWorker` share: their options, and everything but running handlers.
+
+The worker's core (`WorkerLoop`) runs on the client's thread, where it asks the queue's coordinator for jobs and renews
+their leases. This module posts the application's calls to it, and waits through a `Waiter`, which either blocks or
+awaits. A `Demand` is one call's request for jobs. Jobs are deserialized here, and rejected if that fails.
+"""
 
 from __future__ import annotations
 

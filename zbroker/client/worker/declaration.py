@@ -1,6 +1,8 @@
-"""A worker's first steps: it looks its queue up, and declares it only if something is missing.
+"""Looks a worker's queue up when the worker starts, and declares it only if it lacks the wanted topics or settings.
 
-So a worker whose queue is as it should be needs no right to change it. Does no I/O.
+To *declare* a queue is to create it, or to add topics and change settings. That needs a right which a worker whose
+queue is already complete can thus do without. A second queue on a topic is usually not created, since a misspelt name
+would run all finished jobs again. Does no I/O.
 """
 
 from __future__ import annotations
@@ -73,7 +75,10 @@ def find_queue(name: str, queues: Sequence[messages.Queue]) -> messages.Queue:
 
 
 class Declaration:
-    """See the module. `on_complete` is called once, with the error or None, within `request_timeout`."""
+    """One look-up, and the declaration if needed.
+
+    `on_complete` is called once, with the error or None, within `request_timeout`.
+    """
 
     def __init__(
         self,

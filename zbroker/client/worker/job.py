@@ -1,4 +1,4 @@
-"""`Job`: one attempt at a record of a queue. `job_headers`: how a producer delays one."""
+"""Defines `Job`, which is one attempt at a record of a queue, and `job_headers`, with which a producer delays a job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What a worker knows of the pools to which its handlers give work. Never starts, uses or ends a pool.
+"""Reports a failed job's outcome, and keeps a broken executor from using up the attempts of innocent jobs.
+
+A handler may give its work to a pool of the application, which this module never starts, uses or ends. If the same pool
+refuses two jobs in a row, the worker ends, since it would fail every further job.
 
 When a child of a `ProcessPoolExecutor` dies, the pool is *broken* for good: all its futures fail, and it refuses
 `submit`. What that means for a job depends on when the pool broke:

@@ -1,7 +1,11 @@
-"""The jobs that a `run` has leased but not started, and how many more it may lease. Does no I/O.
+"""Holds the jobs that a worker has leased in advance for its handlers, and decides how many more it may lease.
 
-The coordinator does not know which jobs have started. If the worker dies, each job in hand uses an attempt. So only a
-job in the first half of its attempts may wait here, and a job that never started does not become dead.
+Prefetching saves a round trip for each short job. But the coordinator does not know which jobs have started, so each
+leased job uses an attempt if the worker dies. A job that never started must not become dead that way. So a job may wait
+here only if it is in the first half of its attempts, and is no suspect.
+
+For example, with 5 attempts, a job may wait in attempts 1 and 2. If a reply has more jobs than free handlers, and one
+of them is in attempt 3, all are released. They are then leased again without prefetching. Does no I/O.
 """
 
 from __future__ import annotations
@@ -12,7 +16,7 @@ from zbroker.client.worker.job import Job
 
 
 class Prefetch:
-    """See the module. Any thread may call `claim`; the client's thread makes the other calls.
+    """The waiting jobs of one `run`. Any thread may call `claim`; the client's thread makes the other calls.
 
     Args:
         limit: how many jobs may wait for a handler.

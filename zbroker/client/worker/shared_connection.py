@@ -1,6 +1,8 @@
-"""The workers of Celery or Dramatiq on one connection, which has one thread and one socket for each node.
+"""Lets the queue workers of a Celery or Dramatiq process share one thread, and one set of sockets to each node.
 
-A connection of its own takes each worker three threads and a dozen descriptors.
+Such a process has a worker for each of its queues. A connection of its own would take each worker three threads and a
+dozen descriptors. Here each worker keeps its own core (`WorkerLoop`), and the shared thread steps those that have
+something to do. The connection opens with the first worker, and closes with the last.
 """
 
 from __future__ import annotations

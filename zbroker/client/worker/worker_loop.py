@@ -1,8 +1,12 @@
-"""A worker's core: which `work` request to send, and when. Does no I/O, and runs in the simulator too.
+"""Runs a queue worker's core: leases jobs from the coordinator, renews their leases, and reports their outcomes.
 
-It owns the jobs in hand and the outcomes that are not committed yet. Callers say with a `Demand` how many jobs they
-have room for, and how many more may wait for a handler. One request is under way at a time, and tells all that there is
-to tell.
+All three travel in one kind of request, `Work`, and one request is under way at a time. It names the jobs that the
+worker still holds (the jobs *in hand*), has the *outcomes* (ack, retry, reject or release) that are not committed yet,
+and asks for as many jobs as there is room for. A leased job that it does not name is released. So a lost request needs
+no repair: the next one has the whole state again. An outcome is kept until a reply confirms it.
+
+Each `take` or `run` of the application is a `Demand`, which says how many jobs it has room for, and how many more may
+wait for a handler. The core does no I/O, and runs in the simulator too.
 
 ============================================== =======================================================================
 a request is sent when                         and it
@@ -57,7 +61,10 @@ ANSWER_GRACE = 1.0
 """Seconds beyond its timeout that a demand waits for a reply. Leases are committed first, so without this a short
 timeout would never get a job."""
 GRACE_ANSWERS = 3
-"""If that is longer, a demand waits for so many times the last reply's delay: it may be behind another request."""
+"""A demand waits for so many times the last reply's delay, if that is longer than `ANSWER_GRACE`.
+
+Its request may have to wait behind another request.
+"""
 ATTEMPT_TIMEOUT_MIN = 2.0
 """Seconds that a coordinator has to answer, however short `lease` is."""
 CLOSE_TIMEOUT = 3.0
@@ -114,7 +121,7 @@ class Demand(msgspec.Struct, eq=False):
 
 
 class WorkerLoop(LoopHandler):
-    """See the module.
+    """The jobs, outcomes and demands of one worker.
 
     Args:
         new_id: makes the worker's id. It is called at the first request, so that forked processes get their own.
