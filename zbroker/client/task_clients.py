@@ -1,8 +1,9 @@
 """Gives the adapters for Celery and Dramatiq their clients, and creates the topics and queues for their tasks.
 
 Both libraries store a task as a record in a topic, which a queue of zbroker hands to workers. A queue is created on
-first use. That needs the right to manage, so nothing is sent if it exists, and a refusal says which commands an
-administrator can run instead. `may_pass` tells the adapters which errors are temporary. It imports neither library.
+first use. That needs the right to manage, so it is tried only if something is missing, and a refusal says which
+commands an administrator can run instead. `may_pass` tells the adapters which errors are temporary. This module imports
+neither library.
 """
 
 from __future__ import annotations

@@ -9,8 +9,6 @@ So the new producer continues the old producer's id with a higher epoch, and its
 Until then its batches name the first late batch in `Produce.replaces`. If the log has that batch, the leader answers
 `Conflict`. The producer then stops too, its owner reads the log again, and the next producer names the next late batch.
 
-Only one producer of a chain runs at a time, and only that producer's thread uses this state.
-
 Only one producer of a series runs at a time, and only that producer's thread uses this state.
 """
 

@@ -42,10 +42,6 @@ later batch, so there is an epoch bump. Until the log has a batch of the new epo
 schema were loosened. So the new batches name the sequence that they replace, and the leader refuses them if the log has
 that sequence. Their records then fail with an unknown outcome, and are not stored twice.
 
-A transactional producer has neither: only its coordinator changes the epoch, and a failed batch aborts the transaction.
-A *gapless* producer fails a partition for good when its log may have lost acknowledged batches, and at a
-misfit. It leaves the copies that may still be on their way to its successor: see `late_attempts`.
-
 A transactional producer has no epoch bumps, and does not continue after a gap or a misfit: only its coordinator changes
 the epoch, and a failed batch aborts the transaction. A *gapless* producer (`GaplessProducer`) fails a partition for
 good when its log may have lost acknowledged batches, and at a misfit. Its successor deals with the copies that may
