@@ -1,4 +1,18 @@
-"""Finds the delimiter and the header in the first lines of a CSV file. Pure."""
+"""Finds the delimiter and the header in the first lines of a CSV file. Pure.
+
+Files from spreadsheets and instruments often have a title or settings above the header, and units below it. Unless
+options say otherwise, the lines are split with each of `DELIMITERS`. For each, the header is as a rule the first row
+that is as wide as the table. The delimiter wins with which that header has several names, looks like no data, and fits
+most rows. In this file, that is `;` with the header in line 2:
+
+    Oven 3, May
+    time;celsius
+    10:00;81,5
+    10:01;82,0
+
+Excel's line `sep=;`, the TOA5 files of data loggers and R's row names are recognized too. A wrong guess would silently
+give wrong records, so a doubtful one is refused or gets a note that names the option to use.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +55,7 @@ class Layout(NamedTuple):
 
     Attributes:
         header: a name for each column; an empty one where there is no column. Without a header, its line is 0.
-        notes: what the user is told about the layout.
+        notes: the messages that tell the user what was assumed about the layout.
         skip_rows: how many rows below the header are left out.
         doubts: the lines below the header that seem to be no data, each with the question to the user.
         advice: by line, what is added to the problem of a row that may have units.

@@ -1,4 +1,10 @@
-"""Writes and reads the records of a topic for errors, such as that of `--errors-to`, for all kinds of bridge."""
+"""Writes and reads the records of a topic for errors, such as that of `--errors-to`, for all kinds of bridge.
+
+When a sink refuses a record, the bridge stores it in that topic and goes on. The stored record keeps its key, value and
+headers. Behind these headers come `zbroker.timestamp`, the original's topic, partition and offset if it has any,
+`zbroker.error` and `zbroker.bridge`. From them, `zbroker bridge --retry` rebuilds the original, and recognises its own
+records in a topic that several bridges or stream apps share.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +91,7 @@ class ErrorTopic:
         return -inf if self._upload.refusal else moved_at
 
     def send(self, original: Record | Message, reason: str, problem: str) -> Delivery | None:
-        """Sends a record with the reason and its origin in headers. Returns None if the buffer is full."""
+        """Sends a record with the reason and its source in headers. Returns None if the buffer is full."""
         # The header keeps the time also in a topic with `timestamp: append`.
         facts: dict[str, object] = {"timestamp": original.timestamp}
         if isinstance(original, Record):
