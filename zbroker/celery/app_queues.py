@@ -3,7 +3,8 @@
 In AMQP's model, which Celery uses, a task is sent to an *exchange*, and *bindings* route it to queues. RabbitMQ stores
 the bindings that workers declare. zbroker does not, so each sending process has to know them itself. But Celery
 declares too few there: only the queue that a call names, no `Broadcast` queue (of which each worker gets a copy), and
-none for a retry in a pool's child. Without this module, such tasks would reach no queue.
+none for a retry in a pool's child. Without this module, a task that is routed by an undeclared binding would miss its
+queue.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Provides the base class of all clients, which lets them finish their work however the program ends.
+"""Provides the base class of all clients, which lets them finish their work when the program ends without `close`.
 
 A client sends from a background thread, so a program that simply ends would lose its last records and commits. This
 module keeps the list of the process's open clients, and hooks into the interpreter's exit, SIGTERM, forks and the

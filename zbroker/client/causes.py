@@ -1,8 +1,9 @@
 """Groups a cluster's findings by their cause, for people. Programs get every finding. Pure.
 
 One fault often causes many findings. If a node is down, each topic that waits for it has a finding `no_leader`, and an
-operator should see these as consequences of `node_down`. The tables below say which codes can explain which. Each
-finding gets its best possible cause, unless that would make a cycle, and is listed under the root of that chain.
+operator should see these as consequences of `node_down`. `_possible_causes` and the tables below say which findings can
+explain which. Each finding gets the best cause that makes no cycle, and is listed under the root of that chain. A mere
+warning is never the cause of an unhealthy finding.
 """
 
 from __future__ import annotations

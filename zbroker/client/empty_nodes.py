@@ -1,4 +1,7 @@
-"""The hint at `zbroker cluster rebalance` that `cluster status` and `cluster deploy` give."""
+"""Words the advice to run `zbroker cluster rebalance`, which `cluster status` and `cluster deploy` give.
+
+Existing partitions do not move to a new node by themselves, so an operator has to be told that it is still empty.
+"""
 
 from __future__ import annotations
 

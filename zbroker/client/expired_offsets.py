@@ -1,4 +1,8 @@
-"""The warning that a group's offsets have expired, for consumers and for the gateway."""
+"""Words the warning that a group's offsets have expired, for consumers and for the gateway.
+
+The cluster deletes the offsets of a group that is unused for long. Its next member then begins as in a new group, and
+would skip or repeat records without anybody being told.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""What readers say when an open transaction keeps them from a partition's end."""
+"""Words the part of a reader's message that names the open transaction for which it waits.
+
+Ordinary readers get no record from the first offset of an open transaction on, and would seem to hang there.
+"""
 
 from __future__ import annotations
 

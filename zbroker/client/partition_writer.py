@@ -1,4 +1,9 @@
-"""Writes a partition one batch at a time, for everybody but the producer. Pure: see `partition_reader`."""
+"""Appends encoded batches to one partition, one at a time, for zbroker's own code that uses no `Producer`.
+
+Tables and erasures, for example, need neither a buffer nor a thread for their writes. The writer is pure: it sends
+through an `Exchange` (see `partition_reader`), which finds the leader and repeats the request. A batch's *sequence* is
+the number of its first record under its producer id and epoch, by which the leader recognises a repeated batch.
+"""
 
 from __future__ import annotations
 

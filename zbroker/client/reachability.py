@@ -1,4 +1,9 @@
-"""Decides which nodes a client cannot reach at their address for clients. The nodes cannot know that. Pure."""
+"""Decides which nodes a client cannot reach at their address for clients. The nodes cannot know that. Pure.
+
+A node may be up and talk to the other nodes, while a firewall or a wrong address keeps clients from it. So this
+compares the cluster's own view (`alive`) with which nodes have answered this client: `software` is None for a node that
+has not.
+"""
 
 from __future__ import annotations
 

@@ -13,7 +13,7 @@ offset. The records may have copies elsewhere, so `erase` takes these steps:
 - It commits the erasure, waits until the running replicas know it, and cleans this account's cache for queries.
 
 The erasure's commit is the last change in the cluster. So whoever finds its name in the topic can rely on all earlier
-steps, and a process that is killed before the commit only has to begin again.
+steps and skips them, and a process that is killed before the commit only has to begin again.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Describes the whole cluster at once, and watches it for changes, for dashboards (see `operations`).
 
-An overview takes the metadata and one `Status` request to each node, however many topics there are. A node that does
-not answer soon only leaves its numbers out. If a deposed leader answers too, the higher leader epoch counts. A watch
-asks for the metadata whenever their version changes, and skips changes that an overview would not show.
+An overview takes the metadata and one `Status` request to each node, however many topics there are. Groups, if wanted,
+take further requests. A node that does not answer soon only leaves its numbers out. If a deposed leader answers too,
+the higher leader epoch counts. A watch asks for the metadata whenever their version changes, and skips changes that an
+overview would not show.
 """
 
 from __future__ import annotations

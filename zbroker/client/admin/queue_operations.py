@@ -1,8 +1,8 @@
 """Declares, describes and deletes queues, and lists and changes their jobs, for the admin client (see `operations`).
 
 A queue's topics and settings are metadata, so any node takes those requests. Requests about jobs go to the queue's
-coordinator. To *redrive* a dead job is to give it new attempts. Long lists take several requests, so an error after a
-part has succeeded has `outcome_unknown`.
+coordinator. To *redrive* a dead job is to give it new attempts. A purge, or a change of many jobs, takes several
+requests. If a later one fails after jobs may have been changed, its error has `outcome_unknown`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Reads some of a topic's records, at a cost that does not grow with its history. Pure: see `operations`."""
+"""Reads some of a topic's records, at a cost that does not grow with its history. Pure: see `operations`.
+
+Checking or inferring a schema, for example, needs only a sample. The wanted number of offsets is divided evenly among
+the partitions, and what a short partition cannot supply goes to the others.
+"""
 
 from __future__ import annotations
 

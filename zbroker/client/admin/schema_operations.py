@@ -3,7 +3,8 @@
 Leaders refuse records that do not fit a topic's JSON Schema, so a wrong schema would stop working producers. Therefore
 a new schema is first tried on the topic's last `RECENT_RECORDS` records, unless it only warns or is forced. A *misfit*
 here is a record that does not fit. The schema is refused if there are *new* misfits: records that the present schema
-takes. *Old* misfits fit neither schema, and only get a warning.
+takes. *Old* misfits fit neither schema, and only get a warning. But if a schema that only warned is to refuse from now
+on, all its misfits count as new.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The operations of `Admin` and `AsyncAdmin` on transactions; see `operations`."""
+"""Lists, describes and aborts transactions, and lists a partition's producers, as operations of the admin client.
+
+An open transaction keeps ordinary readers from all later records of its partitions, so an operator has to be able to
+find and end it. A listing asks the leader of each partition of `__transactions`, page by page.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,9 @@
 """Runs a consumer's side of its group: starts reading assigned partitions, commits, and releases revoked partitions.
 
 The group gives a partition to its next owner only after this member has released it. So the member first waits until
-the application has finished with the partition's records, and commits them. Otherwise the next owner would repeat them.
-Records are *in hand* from when the application gets them until it asks for more. Then they are *done*, or processed.
+the application has finished with the partition's records, and its commits are answered. Otherwise the next owner would
+repeat them. Records are *in hand* from when the application gets them until it asks for more. Then they are *done*, or
+processed.
 
 This is the client's counterpart of the coordinator on a node. It is pure, and runs on the client's thread.
 `group_membership` joins and sends heartbeats, `offset_committer` repeats commits, `fetcher` reads, and `subscription`
@@ -25,8 +26,9 @@ any       the member is out, or leaves                    gone
 
 Automatic commits cover what is done, never what is in hand. They happen every `commit_interval`, before a release and
 before leaving. If a partition has no committed offset, its start is committed at once, so that a later member begins at
-the same place. An application that commits by itself never sees aborted records, so it cannot commit them, and they
-would count as lag. So the member moves the committed offset over them.
+the same place. That is skipped after a seek, and if the start is "earliest" and the application commits by itself. An
+application that commits by itself never sees aborted records, so it cannot commit them, and they would count as lag. So
+the member moves the committed offset over them.
 """
 
 from __future__ import annotations
@@ -97,7 +99,7 @@ class ConsumerCoordinator:
         self._notify_left: Callable[[], None] = lambda: None
         self._rejoins = False
         self._warned_of_commits = False
-        """Whether it was said that automatic commits fail, and none has succeeded since."""
+        """Whether a failed automatic commit was logged, and none has succeeded since."""
 
     # What the application asks for, on the client's thread ---
 
@@ -110,11 +112,11 @@ class ConsumerCoordinator:
         self._next_commit_at = now + self.settings.commit_interval
 
     def on_released(self, partitions: list[TopicPartition]) -> None:
-        """The application has finished with revoked partitions."""
+        """Commits and releases revoked partitions with which the application has finished."""
         self._commit_and_release(tp for tp in partitions if tp in self.membership.releasing)
 
     def commit(self, commit: OffsetCommit) -> None:
-        """The application commits."""
+        """Sends a commit of the application, or fails it if the consumer is not a member or is about to leave."""
         if self.membership.state == "member" and self._pending_leave is None:
             self.committer.submit(commit)
         else:
@@ -123,7 +125,7 @@ class ConsumerCoordinator:
             ))  # fmt: skip
 
     def fetch_committed(self, on_complete: Callable[[ReplyOrError], None], deadline: float, now: float) -> None:
-        """Asks for the offsets that the group has committed. Pending ones of this member are waited for."""
+        """Asks for the group's committed offsets. Waits for transactions with offsets of this member's partitions."""
 
         def on_settled(others: list[messages.GroupOffset], outcome: ReplyOrError, _now: float) -> None:
             if isinstance(outcome, messages.FetchOffsetsReply):
@@ -141,7 +143,10 @@ class ConsumerCoordinator:
         self._fetch_offsets(None, on_listed, deadline, now)
 
     def close(self, on_left: Callable[[], None], *, keep: bool, deadline: float) -> None:
-        """Commits what is done and leaves; `on_left` is called once that is over, at the deadline at last."""
+        """Leaves the group after the last commit. Calls `on_left` when that is over, or at the deadline.
+
+        With `keep`, a static member keeps its place in the group for a restart.
+        """
         self._notify_left = on_left
         if self.membership.state == "away" and self._pending_leave is None:
             on_left()
@@ -151,7 +156,7 @@ class ConsumerCoordinator:
     # What the thread calls ---
 
     def step(self, now: float) -> float | None:
-        """Does all that is due; answers when it wants to be called again."""
+        """Does all that is due, and returns when to call again."""
         if self.locator.fatal_error is not None:
             self._on_no_coordinator(now)
         self._check_poll_interval(now)
@@ -181,12 +186,12 @@ class ConsumerCoordinator:
         return min((due for due in wake_times if due is not None and due < inf), default=None)
 
     def take_wakeup(self) -> bool:
-        """Whether the application is to be woken, though nothing new was read."""
+        """Returns whether to wake the application for a callback, an error or a renewed session."""
         restored, self.is_session_restored = self.is_session_restored, False
         return restored or bool(self.subscription.events) or self.subscription.error is not None
 
     def stop(self, error: ZBrokerError) -> None:
-        """The client's thread ends: pending commits and requests fail."""
+        """Fails the pending commits and requests, because the client's thread ends."""
         self.committer.fail_all(error)
         for request in list(self._offset_fetches):
             request.fail(error, 0.0)
@@ -286,17 +291,17 @@ class ConsumerCoordinator:
             self._fetch_offsets(None, partial(self._on_committed_offsets, undecided, has_all=True), inf, now)
 
     def _warn_of_expired(self, reply: messages.FetchOffsetsReply, assigned: list[TopicPartition]) -> None:
-        """Says where the group's offsets have expired, since the consumer would seem to belong to a new group."""
+        """Warns of partitions whose offsets have expired, since the consumer reads them as a new group would."""
         for topic in reply.expired:
             numbers = sorted({tp.partition for tp in assigned if tp.topic == topic.topic} & set(topic.partitions))
             if numbers:
                 log.warning("%s", describe_expiry(self.settings.group, topic.topic, numbers))
 
     def _on_start_found(self, fetcher: PartitionFetcher) -> None:
-        """Nothing was committed, and now it is known where the partition begins.
+        """Has the start of a partition without a committed offset committed, once the leader has named it.
 
-        Another member that takes over is to begin there, too. If `start` is the latest record, it would skip what this
-        one had in hand. So that is committed even where the application commits by itself.
+        A member that takes over has to begin there too. With "latest", it would skip the records that this member had
+        in hand. So any start but "earliest" is committed even if the application commits by itself.
         """
         if fetcher.from_seek:
             return
@@ -308,10 +313,10 @@ class ConsumerCoordinator:
             self.committer.submit(OffsetCommit({tp: position}, self._on_auto_commit))
 
     def _commit_and_release(self, partitions: Iterable[TopicPartition]) -> None:
-        """Commits the processed offsets of partitions without records in hand, and releases the partitions.
+        """Releases partitions without records in hand, after an automatic commit of their processed offsets, if any.
 
-        The application's commits of them are waited for, too: one that is repeated after the partition went and came
-        back would put its position back.
+        It also waits for the application's own commits of them. If such a commit were repeated after the partition had
+        gone and come back, it would move the group's offset backwards.
         """
         leaving = list(partitions)
         if not leaving or self._pending_leave is not None:
@@ -341,7 +346,7 @@ class ConsumerCoordinator:
         on_complete: Callable[[ZBrokerError | None], None] | None = None,
         deadline: float | None = None,
     ) -> bool:
-        """Commits what is done of partitions and not committed yet; False where there is nothing of that."""
+        """Commits the partitions' processed offsets that are not committed yet. Returns False if there are none."""
         committed, positions = self.committer.committed, self.subscription.processed()
         found = {
             tp: positions[tp]
@@ -353,7 +358,7 @@ class ConsumerCoordinator:
         return bool(found)
 
     def _on_auto_commit(self, error: ZBrokerError | None) -> None:
-        """An automatic commit has ended. The log is the only place that reports a failure, unless the member is out."""
+        """Logs the first of a series of failed automatic commits, unless the cause is that the member is out."""
         if error is None:
             self._warned_of_commits = False
         elif not (self._warned_of_commits or isinstance(error, MemberFenced) or error is self.subscription.error):
@@ -403,7 +408,7 @@ class ConsumerCoordinator:
         self.subscription.is_error_final = static and reason == "replaced"
 
     def _on_no_coordinator(self, now: float) -> None:
-        """This group will never have a coordinator."""
+        """Ends the membership and fails the application's requests, because the coordinator's look-up was refused."""
         error, self.locator.fatal_error = self.locator.fatal_error, None
         assert error is not None
         for request in [one for one in self._offset_fetches if one.deadline < inf]:
@@ -444,7 +449,7 @@ class ConsumerCoordinator:
             self._warn_at[request] = now + PENDING_WARNING
 
     def _warn_of_pending_offsets(self, now: float) -> None:
-        """Says once for each assignment if the coordinator withholds its offsets, as during another's transaction."""
+        """Warns once for each assignment if the coordinator withholds its offsets, as during an open transaction."""
         for request, due in list(self._warn_at.items()):
             if request.state == "done":
                 del self._warn_at[request]

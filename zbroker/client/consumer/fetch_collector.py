@@ -82,8 +82,6 @@ class FetchCollector:
         """Returns `max_records` records of the batch in hand, or None if it has too few or the call has more to do.
 
         This is the fast path of a consumer without a group that polls for one record at a time.
-
-        So is most of what a consumer without a group gets that asks for one record at a time.
         """
         subscription = self._subscription
         batch = subscription.batch

@@ -197,6 +197,7 @@ class Fetcher:
         "latest", that is left to the leader, which knows that the partition was empty at that time. This client's
         metadata may have come from a node that had not heard of an old topic yet. The exceptions are a topic that a
         node has reported as unknown, and one that had disappeared: these begin at "earliest" with any `start`.
+        A start that the application has given for this very partition always applies.
         """
         if tp in self.settings.starts:
             return self.settings.starts[tp]

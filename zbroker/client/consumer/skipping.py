@@ -1,4 +1,8 @@
-"""Polls past unreadable records, for zbroker's own readers."""
+"""Polls past unreadable records, for zbroker's own readers.
+
+A consumer raises an error at damaged or malformed records, and stays there until `skip_damaged` is called. Here the
+caller's `on_unreadable` first gets the offsets, so that it can report the gap or refuse to go on.
+"""
 
 from __future__ import annotations
 

@@ -18,20 +18,22 @@ released   the application has nothing to do with it any more; (gone), by `remov
 any stage  the member is out of its group, or leaves it        (gone), by `lose`
 ========== =================================================== ========================================================
 
-One object says from where a partition is fetched, and since when: its `FetchPosition`. Assignment, `seek`, `pause` and
-`resume` each make a new one. A fetched batch names the `FetchPosition` that it was fetched for, and is dropped unless
-that is still the partition's. A partition that goes and comes back has a new `TopicPartitionState`.
+A partition's `FetchPosition` says from where it is fetched. Assignment, `seek`, `pause` and `resume` each make a new
+one. A fetched batch names the `FetchPosition` that it was fetched for, and is dropped unless that is still the
+partition's. A partition that goes and comes back has a new `TopicPartitionState`.
 
 Records are *in hand* from when they are handed out. They are *processed*, and may be committed, once the application
 
 - makes its next call of `poll`, or asks an iteration for the next record, or
 - calls `commit`, which says itself what is processed.
 
-Nothing else makes them so: not `close()`, not the end of a `with` block, not an iteration that is broken off.
+`close()`, the end of a `with` block and breaking off an iteration do not make them processed.
 
-An iteration takes its records from a plain list iterator, without a call into this module. So the client's thread reads
-off that iterator how far it has come (`BatchInHand`): all its records but the last one are processed. Between two
-records the iteration looks at `interrupted` alone: whether there is something to hear, or the session may be over.
+For speed, an *iteration* (a `for` loop over the consumer) takes its records from a plain list iterator, without a call
+into this module. So the client's thread reads off that iterator how far it has come (`BatchInHand`). If it has yielded
+offsets 10 to 12, then 10 and 11 are processed, 12 is in hand, and 12 is the offset to commit. Between two records, the
+iteration checks only the flag `interrupted`, which is set when a callback or an error waits, or the session may be
+over.
 """
 
 from __future__ import annotations
@@ -73,7 +75,10 @@ class FetchPosition(msgspec.Struct, frozen=True, eq=False):
     sought_at: float = 0.0
     """When `seek` was called; monotonic seconds. `"latest"` means the latest record of that moment."""
     resumes: bool = False
-    """Whether the `seek` says where the application had stopped, rather than moving within what it reads."""
+    """Whether the seek restores the application's own saved position, rather than moving while it reads.
+
+    That is assumed if no record was handed out before it, and it neither rewinds nor skips unreadable records.
+    """
 
 
 class TopicPartitionState(msgspec.Struct, eq=False):
@@ -83,7 +88,7 @@ class TopicPartitionState(msgspec.Struct, eq=False):
     topic_id: str = ""
     fetch_position: FetchPosition = msgspec.field(default_factory=FetchPosition)
     position: OffsetAndEpoch | None = None
-    """The offset that is handed out next, but for a batch in hand, which knows that better. None: not known yet."""
+    """The offset that is handed out next; None if not known yet. A batch in hand has a more recent position."""
     lowest_position: int | None = None
     """The lowest offset that `position` had since the partition was assigned."""
     handed_out: bool = False
@@ -94,7 +99,7 @@ class TopicPartitionState(msgspec.Struct, eq=False):
     """The last position that was known before a seek."""
     processed: OffsetAndEpoch | None = None
     transaction: Transaction | None = None
-    """The one that its last commit was put into."""
+    """The transaction to which the partition's last commit belongs; None for a plain commit."""
     gap: range = range(0)
     """The latest range of positions with no record between them. Committing any of them covers the same records."""
     uncommitted: RecordOffsets | None = None
@@ -125,7 +130,7 @@ class TopicPartitionState(msgspec.Struct, eq=False):
             self.uncommitted.drop_from(position.offset)  # they were not handed out, or will be handed out again
 
     def note_position(self, offset: int) -> None:
-        """The position has been at an offset."""
+        """Lowers `lowest_position` to an offset, if that is lower."""
         self.lowest_position = offset if self.lowest_position is None else min(self.lowest_position, offset)
 
     def was_handed_out(self, offset: int) -> bool:
@@ -133,7 +138,7 @@ class TopicPartitionState(msgspec.Struct, eq=False):
         return self.lowest_position is not None and self.lowest_position <= offset
 
     def advance(self, position: OffsetAndEpoch) -> None:
-        """All before a position was handed out, or is no record."""
+        """Moves the position on, over offsets that were handed out or have no record."""
         self.set_position(position)
         self.position_exists = True
 
@@ -159,9 +164,9 @@ class BatchInHand(msgspec.Struct, eq=False):
     is_run: bool = False
     cursor: Iterator[Record] = iter(())
     in_iteration: bool = False
-    """Whether an iteration takes its records. Then each record makes those before it processed."""
+    """Whether an iteration takes its records. Taking a record then marks those before it as processed."""
     processed_count: int = 0
-    """How many records were handed out when it was last said what is processed."""
+    """The value of `handed_out` when a call or a commit last set the partition's processed offset."""
 
     def __post_init__(self) -> None:
         self.cursor = iter(self.records)
@@ -186,7 +191,7 @@ class BatchInHand(msgspec.Struct, eq=False):
         return OffsetAndEpoch(self.records[-left].offset, epoch)
 
     def processed(self) -> OffsetAndEpoch | None:
-        """How far an iteration has processed the batch since the last call; None if no further."""
+        """Returns the offset before which an iteration has processed the batch; None if it has made no progress."""
         handed_out = self.handed_out
         if not self.in_iteration or handed_out <= max(self.processed_count, 1):
             return None
@@ -211,20 +216,20 @@ class RebalanceEvents:
         return len(self.queue)
 
     def next(self) -> RebalanceEvent | None:
-        """The next event. It stays in the queue until `begin`: Ctrl-C may come between."""
+        """Returns the next event. It stays in the queue until `begin`, so that Ctrl-C cannot lose it."""
         with self._lock:
             while self.queue and not self.queue[0].partitions and self.queue[0].kind != "lost":
                 self.queue.popleft()
             return self.queue[0] if self.queue else None
 
     def begin(self, event: RebalanceEvent) -> None:
-        """The callback of an event begins."""
+        """Removes an event from the queue, because its callback is about to run."""
         with self._lock:
             if self.queue and self.queue[0] is event:  # else the member has lost everything just now
                 self.queue.popleft()
 
     def withdraw_assignment(self, tp: TopicPartition) -> bool:
-        """Drops a partition from an `assigned` event that is still waiting; whether there was one."""
+        """Drops a partition from an `assigned` event that is still waiting. Returns whether there was such an event."""
         for event in self.queue:
             if event.kind == "assigned" and tp in event.partitions:
                 event.partitions.remove(tp)
@@ -237,7 +242,7 @@ class SubscriptionState:
 
     Args:
         grouped: whether a group assigns the partitions.
-        has_on_assigned, has_on_revoked: whether the application wants to hear of it, whatever it has in hand.
+        has_on_assigned, has_on_revoked: whether the application has these callbacks.
     """
 
     def __init__(self, *, grouped: bool = False, has_on_assigned: bool = False, has_on_revoked: bool = False) -> None:
@@ -250,17 +255,17 @@ class SubscriptionState:
         self.batch: BatchInHand | None = None
         """The batch in hand, or what is left of it."""
         self.in_hand: dict[TopicPartition, OffsetAndEpoch] = {}
-        """Partitions with records in hand, and where these begin. Each call begins with another, empty dict."""
+        """The first offset in hand of each partition that has records in hand. `next_call` starts a new dict."""
         self.error: ZBrokerError | None = None
         """Why the member is out of its group; the application's next call raises it."""
         self.is_error_final = False
-        """Whether every further call raises it, too: the member does not join again."""
+        """Whether every further call raises `error` too, because the member must not join again."""
         self.session_deadline = -inf if grouped else inf
         """The monotonic time from which nothing is handed out, unless a heartbeat moves it on."""
         self.idle_since: float | None = None
         """When the application's last call ended; None while it is in one, or has made none."""
         self.interrupted = False
-        """Whether an iteration is to make a call before its next record."""
+        """Whether an iteration has to leave its list iterator, and make a full call, before its next record."""
         self._has_on_assigned = has_on_assigned
         self._has_on_revoked = has_on_revoked
         self._lock = threading.RLock()  # a signal's handler may call, too
@@ -269,7 +274,7 @@ class SubscriptionState:
         self._uncommitted: dict[TopicPartition, None] = {}
         """Partitions that went to other members before all their handed-out records were committed."""
         self._uncommitted_reported = False
-        """Whether the application has heard of these."""
+        """Whether the application was told of `_uncommitted`, which its next poll then clears."""
         self._unsettled: dict[TopicPartition, Transaction | None] = {}
         """Partitions that were given up while a transaction may hold results of their records, until the next rewind.
 
@@ -278,10 +283,10 @@ class SubscriptionState:
         self._lost_offsets: dict[TopicPartition, range] = {}
         """The offsets that each partition had handed out when the member was removed."""
         self._last_progress: tuple[BatchInHand | None, int] = (None, 0)
-        """How far an iteration had come at the last look."""
+        """The batch and its count of handed-out records, as `has_iterated` last saw them."""
 
     def get(self, tp: TopicPartition) -> TopicPartitionState | None:
-        """The state of a partition; None where it is not this consumer's."""
+        """Returns a partition's state, or None if it is not assigned. Without a group, creates a missing state."""
         partition = self._partitions.get(tp)
         if partition is None and not self.grouped and tp.partition >= 0:
             with self._lock:
@@ -289,14 +294,14 @@ class SubscriptionState:
         return partition
 
     def get_owned(self, tp: TopicPartition) -> TopicPartitionState | None:
-        """The state of a partition with which the application may still have to do."""
+        """Returns a partition's state like `get`, but None once the partition is released."""
         partition = self.get(tp)
         return None if partition is None or partition.stage == "released" else partition
 
     # The client's thread: assignment ---
 
     def assign(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, TopicPartitionState]:
-        """These may be handed out from now on; answers their new states."""
+        """Adds partitions that the group has assigned, and returns their new states."""
         with self._lock:
             states = {tp: TopicPartitionState() for tp in partitions}
             if self.tracks_uncommitted:
@@ -310,7 +315,10 @@ class SubscriptionState:
             return states
 
     def revoke(self, partitions: Iterable[TopicPartition]) -> list[TopicPartition]:
-        """Nothing more of these is handed out; answers those that the application has nothing to do with."""
+        """Stops handing out records of these partitions. Returns those that can be released at once.
+
+        The others have records in hand, or need a call of `on_revoked`. They get a `revoked` event.
+        """
         free: list[TopicPartition] = []
         busy: list[TopicPartition] = []
         with self._lock:
@@ -327,7 +335,7 @@ class SubscriptionState:
         return free
 
     def remove(self, partitions: Iterable[TopicPartition], committed: Mapping[TopicPartition, int]) -> None:
-        """These are given back, and were committed so far."""
+        """Removes released partitions. The `committed` offsets show which of them leave uncommitted records behind."""
         with self._lock:
             for tp in partitions:
                 self._note_uncommitted(tp, committed)
@@ -339,7 +347,10 @@ class SubscriptionState:
         partitions: Iterable[TopicPartition],
         committed: Mapping[TopicPartition, int],
     ) -> None:
-        """The member is out, or leaves: nothing is handed out any more. The application's next call raises `error`."""
+        """Drops all partitions, because the member was removed from its group or leaves it.
+
+        If there is an `error`, the application's next call runs `on_lost` for `partitions`, and then gets the error.
+        """
         with self._lock:
             lost = [tp for tp in partitions if not self.events.withdraw_assignment(tp)]
             for tp in self._partitions:
@@ -393,14 +404,14 @@ class SubscriptionState:
                 partition.replaced = range(min(shared_ends.get(earlier_id, 0), end), end)
 
     def set_start(self, tp: TopicPartition, position: OffsetAndEpoch) -> None:
-        """Where a partition without a committed offset begins: everything before counts as processed."""
+        """Marks all before the start of a partition without a committed offset as processed, so it can be committed."""
         with self._lock:
             partition = self._partitions.get(tp)
             if partition is not None and partition.processed is None:
                 partition.processed = position
 
     def processed(self) -> dict[TopicPartition, OffsetAndEpoch]:
-        """How far each partition is processed, of those that are not given back yet."""
+        """Returns the offset before which each partition is processed, including revoked and released partitions."""
         with self._lock:
             found = {tp: one.processed for tp, one in self._partitions.items() if one.processed is not None}
             batch = self.batch
@@ -411,13 +422,14 @@ class SubscriptionState:
         return found
 
     def has_iterated(self) -> bool:
-        """Whether an iteration has handed out a record since the last look: each is a call."""
+        """Returns whether an iteration has moved on since the last check. That is a call for `max_poll_interval`."""
         batch = self.batch
         progress = (batch, 0 if batch is None or not batch.in_iteration else batch.handed_out)
         before, self._last_progress = self._last_progress, progress
         return batch is not None and batch.in_iteration and before != progress
 
     def _is_ahead(self, partition: TopicPartitionState, done: int) -> bool:
+        """Returns whether the position differs from the offset `done` by more than offsets without records."""
         position = self._position(partition)
         offset = -1 if position is None else position.offset
         return offset != done and not (offset in partition.gap and done in partition.gap)
@@ -453,7 +465,7 @@ class SubscriptionState:
     # The application's thread: calls ---
 
     def next_call(self) -> None:
-        """The application calls `poll`, or asks for the next record: the records it had in hand are processed."""
+        """Marks the records in hand as processed, because the application polls or asks for the next record."""
         self.idle_since = None
         with self._lock:
             batch = self.batch
@@ -469,7 +481,7 @@ class SubscriptionState:
                 self._uncommitted_reported = False
 
     def repeat_event(self, event: RebalanceEvent) -> None:
-        """`on_assigned` was interrupted: the next call runs it again."""
+        """Queues an `assigned` event again whose callback has not returned, so that the next call repeats it."""
         with self._lock:
             assigned = {tp for one in self.events.queue if one.kind == "assigned" for tp in one.partitions}
             partitions = [tp for tp in event.partitions if tp not in assigned and self.get_owned(tp) is not None]
@@ -477,7 +489,7 @@ class SubscriptionState:
                 self.events.queue.appendleft(RebalanceEvent("assigned", partitions))
 
     def release(self, partitions: Iterable[TopicPartition]) -> None:
-        """`on_revoked` has returned: the application has finished with these."""
+        """Marks revoked partitions as released, because the application has finished with them."""
         with self._lock:
             for tp in partitions:
                 partition = self._partitions.get(tp)
@@ -485,7 +497,7 @@ class SubscriptionState:
                     partition.stage = "released"
 
     def take_error(self) -> ZBrokerError | None:
-        """The error of a member that is out of its group. It is raised once, unless `is_error_final`."""
+        """Returns why the member is out of its group, or None. Returns an error only once, unless `is_error_final`."""
         error = self.error
         if error is not None:
             self._uncommitted_reported = True
@@ -519,7 +531,7 @@ class SubscriptionState:
         return bool(self.events.queue) or now >= self.session_deadline
 
     def check(self, tp: TopicPartition, fetched_for: FetchPosition | None, now: float) -> Verdict:
-        """Whether something that was fetched is handed out.
+        """Returns whether an entry of the prefetch buffer is handed out, has to wait, or is dropped as outdated.
 
         A partition below 0 stands for what concerns a topic as a whole.
         """
@@ -529,15 +541,15 @@ class SubscriptionState:
             return "hand out" if tp.partition < 0 or self.is_current(tp, fetched_for) else "drop"
 
     def is_current(self, tp: TopicPartition, fetched_for: FetchPosition | None) -> bool:
-        """Whether a partition may be handed out, and what was fetched for a position of it still counts."""
+        """Returns whether a partition is assigned, and `fetched_for` is still its `FetchPosition`."""
         partition = self.get(tp)
         return partition is not None and partition.stage == "assigned" and partition.fetch_position is fetched_for
 
     def take_in_hand(self, batch: BatchInHand, now: float, *, iterate: bool = False) -> BatchInHand | None:
-        """Takes a batch in hand, unless something has happened to its partition since it was looked at.
+        """Takes a batch in hand. In a group, returns None if `check` no longer allows that, as after a revocation.
 
         Args:
-            iterate: whether an iteration takes its records, without a look at anything here but `interrupted`.
+            iterate: whether an iteration takes its records, which checks only `interrupted` between them.
         """
         with self._lock:
             if self.grouped and self.check(batch.tp, batch.fetched_for, now) != "hand out":
@@ -545,7 +557,7 @@ class SubscriptionState:
             return self._hand_out(batch, iterate=iterate)
 
     def rest_in_hand(self, now: float, *, iterate: bool = False) -> BatchInHand | None:
-        """The rest of the batch in hand, under the same conditions as a new batch; None if there is none."""
+        """Returns the batch in hand if it has records left and `check` allows them. Drops an outdated batch."""
         batch = self.batch
         if batch is None or not batch.records_left:
             return None
@@ -593,7 +605,7 @@ class SubscriptionState:
             return True
 
     def finish_batch(self) -> bool:
-        """Has nothing in hand any more, to take the next batch; False while records of the last one are left."""
+        """Moves the position behind the batch in hand, and forgets the batch. Returns False if it has records left."""
         with self._lock:
             batch = self.batch
             if batch is not None:
@@ -605,7 +617,7 @@ class SubscriptionState:
             return True
 
     def drop_batch(self) -> None:
-        """Nothing more of the batch in hand is handed out, nor by an iteration that is under way."""
+        """Drops the remaining records of the batch in hand, which also ends a running iteration over that batch."""
         with self._lock:
             batch = self.batch
             if batch is not None:
@@ -616,7 +628,7 @@ class SubscriptionState:
                 batch.records.clear()  # a list iterator ends with its list
 
     def advance(self, tp: TopicPartition, position: OffsetAndEpoch) -> None:
-        """A partition's position moves on without a record, perhaps into another leader epoch."""
+        """Moves a partition's position over offsets without records, perhaps into another leader epoch."""
         with self._lock:
             partition = self.get(tp)
             if partition is not None:
@@ -627,10 +639,10 @@ class SubscriptionState:
                     partition.processed = position
 
     def set_position(self, tp: TopicPartition, offset: int, *, exists: bool = True) -> None:
-        """Sets a position where nothing was handed out; what is processed stays as it is.
+        """Sets a partition's position without handing out a record. The processed offset stays as it is.
 
         Args:
-            exists: False where the log may not have the offset, or has it not: then `commit` leaves it out.
+            exists: False if the log lacks the offset, or may lack it. `commit` then leaves the partition out.
         """
         with self._lock:
             partition = self.get(tp)
@@ -669,10 +681,10 @@ class SubscriptionState:
     def seek(
         self, tp: TopicPartition, start: StartPosition, now: float, *, rewinds: bool = False, skips: bool = False
     ) -> bool:
-        """A partition is read from there; False where it is not this consumer's.
+        """Has a partition read from `start` on. Returns False if the consumer does not own the partition.
 
         Args:
-            rewinds: whether it begins anew, as if it was assigned just now with that offset committed.
+            rewinds: whether the partition begins anew, as if it had just been assigned with that offset committed.
             skips: whether it only passes over unreadable records.
         """
         with self._lock:
@@ -696,7 +708,7 @@ class SubscriptionState:
             return True
 
     def set_paused(self, tp: TopicPartition, paused: bool) -> bool:
-        """Pauses a partition, or lets it go on from where it was; False where nothing changes."""
+        """Pauses a partition, or resumes it at its position. Returns whether anything has changed."""
         with self._lock:
             partition = self.get_owned(tp)
             if partition is None or partition.fetch_position.paused == paused:
@@ -706,7 +718,7 @@ class SubscriptionState:
             return True
 
     def _set_fetch_position(self, partition: TopicPartitionState, *, paused: bool) -> None:
-        """Fetches a partition from its position on; batches that were fetched before do not count."""
+        """Has a partition fetched from its position on, which outdates the batches that were fetched before."""
         before, position = partition.fetch_position, partition.position
         start, epoch = (before.start, -1) if position is None else position
         from_seek = before.from_seek and start == before.start  # else it was read from there
@@ -718,7 +730,7 @@ class SubscriptionState:
             self.drop_batch()
 
     def owned(self) -> list[TopicPartition]:
-        """The partitions with which the application may still have to do."""
+        """Returns the partitions that are assigned, or revoked and not yet released."""
         with self._lock:
             return sorted(tp for tp, one in self._partitions.items() if one.stage != "released")
 
@@ -764,11 +776,11 @@ class SubscriptionState:
             return range(0) if position is None else range(position.offset, offset)
 
     def to_commit(self, *, in_hand: bool) -> dict[TopicPartition, OffsetAndEpoch]:
-        """What `commit()` covers: how far each partition was handed out.
+        """Returns the offsets that `commit()` without an argument commits: how far each partition was handed out.
 
         Args:
-            in_hand: whether that includes what is in hand. It does when the application says so, and not where a
-                callback commits: it cannot know how far the records in hand are processed.
+            in_hand: whether the records in hand are included. False for a commit in a callback, which cannot know how
+                far these records are processed.
         """
         with self._lock:
             processed, found = self.processed(), {}
@@ -779,7 +791,11 @@ class SubscriptionState:
             return found
 
     def unconfirmed(self) -> dict[TopicPartition, OffsetAndEpoch]:
-        """The partitions that `to_commit` leaves out after a seek, though they have handed out records."""
+        """Returns the positions that `to_commit` leaves out because the log may not have them, as after a seek.
+
+        Only partitions that have handed out records count. If a seek's target is not known yet, the position before the
+        seek is returned.
+        """
         with self._lock:
             return {
                 tp: position
@@ -789,14 +805,14 @@ class SubscriptionState:
             }
 
     def is_beyond(self, positions: Mapping[TopicPartition, OffsetAndEpoch]) -> bool:
-        """Whether a commit of these would leave out some of what a commit of everything covers."""
+        """Returns whether the consumer is ahead of these positions in some partition, counting the records in hand."""
         at = self.to_commit(in_hand=True)
         return any(tp not in positions or positions[tp].offset < one.offset for tp, one in at.items())
 
     def mark_processed(
         self, positions: Mapping[TopicPartition, OffsetAndEpoch], transaction: Transaction | None = None
     ) -> None:
-        """The application says itself how far partitions are processed."""
+        """Sets the processed offsets to those that the application commits, perhaps in a transaction."""
         with self._lock:
             batch = self.batch
             if batch is not None and batch.tp in positions:
@@ -813,7 +829,11 @@ class SubscriptionState:
             return sorted(self._uncommitted)
 
     def unsettled(self, committed: Mapping[TopicPartition, int]) -> list[TopicPartition]:
-        """As `uncommitted`, for a transaction: it may hold their results, whatever the application has heard."""
+        """Returns the given-up partitions whose records were not all committed, or only by a failed transaction.
+
+        An open transaction may hold results of these records, which the next owner will process again. So unlike with
+        `uncommitted`, a partition stays in the list after the application was told of it.
+        """
         with self._lock:
             for tp, partition in self._partitions.items():
                 if partition.stage == "released":  # no commit covers it, and `remove` may be still to come

@@ -1,4 +1,8 @@
-"""Keeps lists of topics and partitions below the size that a request may have."""
+"""Keeps lists of topics and partitions below the size that a request may have.
+
+A node refuses a request whose *head*, the frame with its fields, is larger than `HEAD_MAX`. So a long list is split
+into several requests.
+"""
 
 from __future__ import annotations
 

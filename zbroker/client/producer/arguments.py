@@ -1,4 +1,9 @@
-"""Checks and converts the arguments of `send` and `send_many`."""
+"""Checks and converts the arguments of `send` and `send_many`.
+
+This happens in the caller's thread, so that a mistake raises at the call that made it. Values of NumPy and pandas are
+converted. Arguments that would silently give wrong records are refused, such as a time without a zone, or a string or a
+data frame in place of a list.
+"""
 
 from __future__ import annotations
 

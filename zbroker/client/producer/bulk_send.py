@@ -5,8 +5,8 @@ When the buffer is full, `advance` returns, and the caller waits in its thread o
 
 After each step, the appended values are exactly the first values of the list. So `BufferFull` can say how many were
 accepted. Values with keys go to different partitions. A *run* here is a stretch of the list that is grouped by
-partition, and all its slices are appended in one step, or none. With a callback, a common timestamp or some missing
-keys, the values are appended one by one.
+partition, and all its slices are appended in one step, or none. With a callback, a common timestamp, some missing keys,
+or both keys and a partition, the values are appended one by one.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ class _DirectSend(msgspec.Struct):
 
 
 class DirectSender:
-    """See the module.
+    """Sends one producer's lone records from the application's thread, and hands them to their `Sender` afterwards.
 
     Args:
         senders: by topic and partition.

@@ -1,7 +1,8 @@
 """Decides which records of a batch a topic's schema has refused, and words their errors.
 
 A *misfit* here is a record whose value does not fit the schema. The leader refuses the whole batch, and lists the
-misfits' indexes in its error. The producer fails only these records, and sends the others again.
+misfits' indexes in its error. An ordinary producer fails only these records, and sends the others again. A
+transactional or gapless producer does not continue.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Provides `TableLock`: waits for a distributed lock in a table, and renews it from a thread of its own.
 
-`lease` has the protocol, and this module adds the waiting and the thread. The lock counts as lost once its ttl (time to
-live) passes without a renewal, or its key was overwritten. A lost lock is never held again.
+`lease` has the protocol, and this module adds the waiting and the thread. The lock counts as lost once `HOLDER_SHARE`
+of its ttl (time to live) has passed without a renewal, once a renewal finds its key overwritten, or if a renewal is
+refused for good. A lost lock is never held again.
 """
 
 from __future__ import annotations

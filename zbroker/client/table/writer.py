@@ -1,4 +1,4 @@
-"""Writes a table's keys, if necessary by compare-and-set, as an idempotent producer with one record in flight. Pure.
+"""Writes a table's keys, with or without compare-and-set, as an idempotent producer of one record at a time. Pure.
 
 A key's *revision* is the offset of its record. A conditional write first compares the expected revision with the
 reader's copy of the table. It then asks the leader to append the record only if the key has no record behind the copy's

@@ -2,8 +2,9 @@
 
 All three travel in one kind of request, `Work`, and one request is under way at a time. It names the jobs that the
 worker still holds (the jobs *in hand*), has the *outcomes* (ack, retry, reject or release) that are not committed yet,
-and asks for as many jobs as there is room for. A leased job that it does not name is released. So a lost request needs
-no repair: the next one has the whole state again. An outcome is kept until a reply confirms it.
+and asks for as many jobs as there is room for. The coordinator releases any job of this worker that the request does
+not mention. So a lost request needs no repair: the next one has the whole state again. An outcome is kept until a reply
+confirms it.
 
 Each `take` or `run` of the application is a `Demand`, which says how many jobs it has room for, and how many more may
 wait for a handler. The core does no I/O, and runs in the simulator too.
