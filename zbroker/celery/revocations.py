@@ -1,9 +1,9 @@
 """Makes Celery's command `revoke`, which cancels a task, last for as long as the task waits in the cluster.
 
 Celery broadcasts the command to its workers, which forget it after three hours. A task may wait in the cluster for much
-longer, and would then run. So the sender of the command also has zbroker's queues store the revocation. A queue then
-hands out the task at once with the header `REVOKED_HEADER`, and the worker discards it. Celery's commands travel
-through exchanges whose names end in `.pidbox`.
+longer, and would then run. So the sender of the command also has zbroker's queues store the revocation, unless it is
+addressed only to some workers. A queue then hands out the task at once with the header `REVOKED_HEADER`, and the worker
+discards it. Celery's commands travel through exchanges whose names end in `.pidbox`.
 """
 
 from __future__ import annotations

@@ -1,10 +1,9 @@
 """Creates and reads the three *shared topics*, which carry the messages of all of Celery's temporary queues.
 
 Celery declares temporary queues for commands, replies and events. They have no topics of their own. Instead, a process
-reads each shared topic to which such a queue of its own is bound, in a thread, and picks out the messages for its
-queues. There is one topic for each type of AMQP exchange, so that no worker has to read the events or the results of
-all others. A record's key names the message's exchange and routing key, so that a reader need not decode the messages
-of others.
+has a thread for each shared topic that its temporary queues need, which picks out their messages. There is one topic
+for each type of AMQP exchange, so that no worker has to read the events or the results of all others. A record's key
+names the message's exchange and routing key, so that a reader need not decode the messages of others.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Words the advice to run `zbroker cluster rebalance`, which `cluster status` and `cluster deploy` give.
 
-Existing partitions do not move to a new node by themselves, so an operator has to be told that it is still empty.
+Existing partitions do not move to a new node by themselves, so an operator has to be told that the node is empty.
 """
 
 from __future__ import annotations

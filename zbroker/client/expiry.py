@@ -3,7 +3,7 @@
 A reader that asks for last month would otherwise get fewer records without being told. The deleted records are gone, so
 the decision rests on the newest timestamp that they may have had. The log usually remembers it (`removed_until`).
 Otherwise the arrival of the next record stands in for it. A period that begins no later than that may lack records. A
-period without a start only asks for what is kept (see `reaches_expired`).
+period without a start asks only for what is kept, unless it also ends before the kept records.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ offset. The records may have copies elsewhere, so `erase` takes these steps:
 - It erases the records that were set aside, unless that would hit other topics' records too, or is refused.
 - It commits the erasure, waits until the running replicas know it, and cleans this account's cache for queries.
 
-The erasure's commit is the last change in the cluster. So whoever finds its name in the topic can rely on all earlier
-steps and skips them, and a process that is killed before the commit only has to begin again.
+The erasure's commit is the last change in the cluster. So whoever finds its name in the topic can skip all earlier
+steps, and a process that is killed before the commit only has to begin again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""`AsyncAdmin`: the calls of `Admin`, awaited; any event loop will do."""
+"""Provides `AsyncAdmin`, whose calls are those of `Admin` as coroutines.
+
+The client's thread owns the sockets and sends the requests, so any event loop will do.
+"""
 
 from __future__ import annotations
 

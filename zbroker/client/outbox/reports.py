@@ -1,8 +1,8 @@
 """Logs that an outbox may be a copy, and which records it sets aside.
 
 A send with an outbox has succeeded once the record is in the file, so the program gets no error if the cluster refuses
-the record later. The record is then *set aside*: it stays in the file, but is not uploaded. A copy of the file, as on a
-cloned SD card, uploads the original's waiting records a second time.
+the record later. The record is then *set aside*: it is not uploaded, and stays in the file until the room is needed. A
+copy of the file, as on a cloned SD card, uploads the original's waiting records a second time.
 """
 
 from __future__ import annotations

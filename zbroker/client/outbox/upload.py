@@ -2,7 +2,8 @@
 
 The upload goes in *rounds*. A round turns some waiting records into batches. It begins when the last round's batches
 are all *settled*, which means stored by the cluster or set aside as refused. So a key's records stay in order even if
-partitions are added.
+partitions are added. A record can be stored twice if the topic is restored from a backup while the record's batch has
+no answer, which is logged.
 
 A batch is written to the file before it is sent. Even after a crash it is thus repeated byte for byte, and the leader
 recognises the duplicate. `plan` says what has to be written, `apply` is called once that is on disk, and only then does
