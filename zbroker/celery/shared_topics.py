@@ -1,7 +1,9 @@
-"""The three topics that carry the messages of all temporary queues, and the thread that reads one of them.
+"""Creates and reads the three *shared topics*, which carry the messages of all of Celery's temporary queues.
 
-They are three so that no worker has to read the events or the results of all others. A record's key names the
-message's exchange and routing key, so that a reader need not decode the messages of others.
+Celery declares temporary queues for commands, replies and events. They have no topics of their own. Instead, a process
+has a thread for each shared topic that its temporary queues need, which picks out their messages. There is one topic
+for each type of AMQP exchange, so that no worker has to read the events or the results of all others. A record's key
+names the message's exchange and routing key, so that a reader need not decode the messages of others.
 """
 
 from __future__ import annotations

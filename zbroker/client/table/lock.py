@@ -1,4 +1,9 @@
-"""`TableLock`: waits for a lock, and renews it from a thread of its own. `lease` has the decisions."""
+"""Provides `TableLock`: waits for a distributed lock in a table, and renews it from a thread of its own.
+
+`lease` has the protocol, and this module adds the waiting and the thread. The lock counts as lost once `HOLDER_SHARE`
+of its ttl (time to live) has passed without a renewal, once a renewal finds its key overwritten, or if a renewal is
+refused for good. A lost lock is never held again.
+"""
 
 from __future__ import annotations
 
