@@ -1,4 +1,8 @@
-"""Reads a time zone that is given as a POSIX rule, such as `CET-1CEST,M3.5.0,M10.5.0/3`."""
+"""Reads a time zone that is given as a POSIX rule, such as `CET-1CEST,M3.5.0,M10.5.0/3`.
+
+The environment variable `TZ` may have such a rule in place of a zone's name, and so may an option that names a zone.
+`zoneinfo` has no function that reads one.
+"""
 
 from __future__ import annotations
 

@@ -164,6 +164,7 @@ class _Parser:
             equals = _comparison(operator.eq, self._literal())
             return lambda value: not equals(value)
         if (order := _ORDERS.get(self.next.text)) is None:
+            # "Contains" is the field of the console's search form that looks for a text in a whole record.
             self.fail("one of `= != < <= > >= contains in exists`; to find a text anywhere, use Contains")
         self._left.pop()
         if self.next.keyword in _CONSTANTS:

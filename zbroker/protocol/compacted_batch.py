@@ -1,8 +1,8 @@
 """Decodes a batch's keys and records, and encodes it again without some records, for compaction and erasures.
 
 A compacted batch keeps its stamp, producer, sequence, compression and `base_timestamp`, and the remaining records byte
-for byte, except that a str may become a bin. `max_timestamp` becomes that of the remaining records, and both CRCs are
-computed again. Which records stay is not decided here.
+for byte, except that MessagePack's type str may become bin. `max_timestamp` becomes that of the remaining records, and
+both CRCs are computed again. Which records stay is not decided here.
 
 Large batches are decoded and encoded in pieces, so that no call holds the interpreter lock for long.
 """
@@ -156,7 +156,8 @@ def encode_remaining(header: BatchHeader, records: Sequence[RawRecord | None], l
     """Encodes a batch again with the remaining records, None in place of each removed one, and with the same stamp.
 
     Args:
-        least_max: the lowest `max_timestamp` that it may get.
+        least_max: the lowest `max_timestamp` that it may get. An erasure passes 1 if no record remains, since an empty
+            batch with the timestamp 0 would be taken for a blank, which never had a record.
     """
     assert len(records) == header.span, (len(records), header.span)
     deltas = [row.timestamp_delta for row in records if row is not None]

@@ -66,7 +66,11 @@ async def cancel_moves(node: str | None) -> None:
 
 
 async def _start(planned: list[messages.Move], remove: str | None) -> None:
-    """Sends a plan. The removal comes last, with the first part, since it may lower the internal topics' replicas."""
+    """Sends a plan, in several requests if it is large.
+
+    The plan's first part is sent last, together with the node to remove. The removal may lower the number of replicas
+    of the internal topics, so it must not take effect before the other moves are accepted.
+    """
     first, *others = list(split_list(planned)) or [[]]
     for part in others:
         await ask(messages.StartMoves(moves=part, request_id=new_request_id()), messages.StartMovesReply)

@@ -17,6 +17,7 @@ from zbroker.client.logger import log
 PRIVATE = 0o600
 _OTHERS = stat.S_IRWXG | stat.S_IRWXO
 _SUFFIXES = ("", "-wal", "-shm", "-journal", "-reserve", "-lock")
+"""The database, SQLite's side files, the file that reserves disk space for uploading, and the lock."""
 
 
 def open_private(path: str | Path, flags: int) -> int:
@@ -31,7 +32,7 @@ def create_private(outbox: Path) -> None:
 
 
 def make_private(outbox: Path) -> None:
-    """Takes other accounts' rights from an outbox, its side files and its damaged predecessors."""
+    """Takes other accounts' rights from an outbox, its side files, and earlier files that were renamed as damaged."""
     if WINDOWS:  # the folder's access list decides
         return
     damaged = glob.glob(f"{glob.escape(str(outbox))}.damaged-[0-9]*")

@@ -1,10 +1,17 @@
 """Writes a table's keys, with or without compare-and-set, as an idempotent producer of one record at a time. Pure.
 
-A key's *revision* is the offset of its record. A conditional write first compares the expected revision with the
-reader's copy of the table. It then asks the leader to append the record only if the key has no record behind the copy's
-position. If the leader refuses, the copy catches up, and the comparison is repeated. `Conflict` is raised only after
-the copy has caught up. Catching up before the first attempt is skipped while the copy has a `log_version`, by which the
-leader recognises that the copy was read from its present log.
+A key's *revision* is the offset of its record. The *copy* is the table as this client has read it, up to the offset
+`position`. A conditional write first compares the expected revision with the copy. It then asks the leader to append
+the record only if the key has no record from `position` on. If the leader refuses, the copy catches up, and the
+comparison is repeated. `Conflict` is raised only after the copy has caught up.
+
+Say that the copies of A and B are at position 10, and both expect revision 7 of a key. A's record gets offset 10. The
+leader refuses B, whose copy catches up, finds revision 10, and raises `Conflict`. If A had written another key, B's
+record would have got offset 11.
+
+Catching up before the first attempt costs a request, and is skipped while the copy has a `log_version`. The leader
+gives out this text with the log's end, and changes it with a restart, a new leader epoch or a new log start offset. It
+refuses a write with an outdated version, since the copy may then differ from the log even before `position`.
 
 A write that gets no answer is repeated unchanged, and the leader recognises a duplicate. After a write that was given
 up, the next write has a new producer epoch. So it cannot pass for that write's duplicate, nor be overtaken by it. Each
@@ -36,7 +43,7 @@ ABSENT = -1
 """The revision of a key without a value."""
 EPOCH_MAX = 2**31 - 1
 ANSWER_SHARE = 0.8
-"""Of an attempt's time, what the leader may take. Its refusal says more than a missing answer."""
+"""The part of an attempt's timeout that the leader may use. Its error then arrives in time, and names a cause."""
 
 
 class TableWriter:
@@ -70,7 +77,8 @@ class TableWriter:
             await reader.check_topic("write")
             if self.sequence is None:
                 await self._begin_epoch()
-            # The leader checks what a copy with a log version lacks, but only a copy that is up to date may refuse.
+            # With a log version, an outdated copy may let the write pass, since the leader checks the later records.
+            # But a conflict in an outdated copy may be false, so the copy catches up before one is raised.
             if expected is not None and (not reader.copy.log_version or self._find_conflict(key, expected)):
                 await reader.catch_up(end)
                 if refusal := self._find_conflict(key, expected):
@@ -92,7 +100,11 @@ class TableWriter:
         )
 
     def _find_conflict(self, key: bytes, expected: int) -> Conflict | None:
-        """Returns the error if the copy does not have the key at the expected revision."""
+        """Returns the error if the copy does not have the key at the expected revision.
+
+        A log that has lost its end gives the same offsets to other records. So an equal revision is a conflict too if
+        the caller knows it as that of another value (`is_reused`).
+        """
         found = self._reader.copy.records.get(key)
         revision = ABSENT if found is None else found.offset
         if revision != expected or self._reader.revisions.is_reused(found):
@@ -130,7 +142,7 @@ class TableWriter:
     async def _append_if(
         self, writer: PartitionWriter, batch: bytearray, key: bytes, value: bytes | None, timestamp: int
     ) -> messages.ProduceReply:
-        """Appends a batch unless its key has changed behind the copy. The copy takes the record if it is the next."""
+        """Appends a batch unless its key has a record that the copy lacks. The copy takes the record if it is next."""
         reader, copy = self._reader, self._reader.copy
         version, copy.log_version = copy.log_version, ""  # after any other outcome, the copy has to catch up
         reply = await writer.append(

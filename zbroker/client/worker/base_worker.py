@@ -46,7 +46,11 @@ from zbroker.shared.security.keys import KeyFile, KeyOption, find_key
 from zbroker.shared.topics import check_name
 
 FAILURE_GRACE = 1.0
-"""Seconds that a failed worker waits for its handlers, so that jobs that are about to be refused use no attempt."""
+"""Seconds that a failed worker waits for its running handlers before it leaves the queue.
+
+A job that is still running when it leaves uses up an attempt. A handler that is about to refuse its job gets the time
+to give it back without that.
+"""
 WORKER_ID_MAX = 64
 """The most characters that a node accepts."""
 
@@ -268,7 +272,10 @@ def new_loop(options: WorkerSettings, network: NetworkClient, metadata: Metadata
 
 
 def new_worker_id() -> str:
-    """Returns `HOST:PID:RANDOM`. Nodes of every version put the id into the error of a job whose worker fell silent."""
+    """Returns `HOST:PID:RANDOM`.
+
+    If a worker falls silent, the nodes put its id into the errors of its jobs. So the id tells people where it ran.
+    """
     ending = f":{os.getpid()}:{secrets.token_hex(6)}"
     host = socket.gethostname().encode(errors="replace").decode()
     return host[: WORKER_ID_MAX - len(ending)] + ending

@@ -43,6 +43,7 @@ class SharedConnection:
         self, worker: QueueWorker, options: WorkerSettings, addresses: tuple[Address, ...], key: KeyFile | None
     ) -> _Member:
         """Gives a worker a core on the connection. Opens a new connection if the last one is closed or has failed."""
+        # These workers' topics are named after their queue, so the check for a misspelt queue name is not needed.
         options = msgspec.structs.replace(options, names_its_topics=True)
         with self._lock:
             loops = self._loops
@@ -81,6 +82,7 @@ class _Member:
         self.loops.connection.wake()
 
     def step(self, now: float) -> float:
+        # The value changes when a reply or a lost connection concerns this worker, and is None if that is unknown.
         progress = self.loop.progress()
         if self.is_woken or now >= self._wake_at or progress is None or progress != self._progress:
             self.is_woken = False

@@ -2,7 +2,8 @@
 
 Errors in the table `LIMITS` are limits of the system, such as a full disk. The request fails without changing
 anything, and the log goes on once a *probe*, a trial write of a temporary file, succeeds. A read that fails is repeated
-(`read_retries`). Every other error is a failure of the disk: nobody knows what was written, and the node stops.
+(`read_retries`). Every other error is a failure of the disk: nobody knows what was written. The log then counts as
+failed, which stops the node.
 """
 
 from __future__ import annotations

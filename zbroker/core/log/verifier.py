@@ -116,7 +116,10 @@ class StoredMarkers:
         return markers
 
     def outcome_of(self, header: BatchHeader) -> Literal["committed", "aborted", "open", "unknown"]:
-        """What became of a transactional batch. It is unknown where the producer's next marker is of a later one."""
+        """Returns what became of a transactional batch.
+
+        That is unknown if the producer's next marker ends a later transaction, so that the batch's own is missing.
+        """
         markers = self._by_producer.get(header.producer_id, [])
         at = bisect_right(markers, header.base_offset, key=lambda marker: marker.offset)
         if at == len(markers):

@@ -5,6 +5,10 @@ monotonic clock, sends it to all nodes in its heartbeats, and sometimes writes i
 controller continues. When a controller fails or the whole cluster stops, some run time is lost. Records then seem
 younger than they are, but never older.
 
+A batch's age is the present run time minus the run time that was stamped on it. To keep that difference from being too
+large, a node has two estimates. `run_time`, from which the stamp is subtracted, may be too low: it is the last value
+that was heard. `stamp_at`, for new batches, may be too high: it adds the time since then, by the monotonic clock.
+
 ========== ================================== ==========================================================================
 role       on                                 effect
 ========== ================================== ==========================================================================
@@ -12,7 +16,7 @@ controller it is elected                      the run time continues from the hi
 controller time has passed                    the run time grows by as much, but by `MAX_STEP_MS` at most: the time for
                                               which a process was suspended does not count
 other node a heartbeat of the controller      the node takes over the controller's run time
-other node no heartbeat                       records do not age; new batches are stamped by the node's own clock
+other node no heartbeat                       records do not age; new batches get stamps from the monotonic clock
 ========== ================================== ==========================================================================
 """
 
@@ -30,7 +34,7 @@ class ClusterClock:
 
     Attributes:
         run_time: the cluster has been running for at least so long. Retention uses this value.
-        offset: `stamp_at` adds this to the node's monotonic clock.
+        offset: `stamp_at` adds so many ms to the node's monotonic clock. It is no offset of a log.
     """
 
     __slots__ = ("_counts_until", "offset", "run_time")
@@ -61,7 +65,12 @@ class ClusterClock:
         self._counts_until = now + MAX_STEP_MS
 
     def on_heartbeat(self, run_time: int, now: int) -> None:
-        """Takes over the run time in a heartbeat of the controller."""
+        """Takes over the run time in a heartbeat of the controller.
+
+        A heartbeat that was delayed suggests too low an `offset`, so the highest one stays. The run time 1000, heard at
+        the monotonic time 100, gives 900. If 2000 is then heard late, at 1400, it suggests 600, and 900 stays. But a
+        new controller may have lost run time, so `offset` stays at most `MAX_DELAY_MS` above what is suggested.
+        """
         self.run_time = run_time
         self._counts_until = _NO_END
         least = run_time - now

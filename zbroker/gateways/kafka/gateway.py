@@ -57,7 +57,11 @@ class Turns:
         self._thread = ThreadPoolExecutor(1, "zbroker-kafka-long")
 
     async def run(self, work: Callable[[], T], *, is_long: bool = False) -> T:
-        """Calls a function, in the order of these calls; short ones overtake long ones, which have to be pure."""
+        """Calls a function, on the event loop or, with `is_long`, on the thread.
+
+        Short calls run in the order in which they were made, and so do long calls. A short call does not wait for an
+        earlier long one. A long function must not touch state that the event loop uses.
+        """
         if is_long:
             return await asyncio.get_running_loop().run_in_executor(self._thread, work)
         if self._spent <= LONG_TURN and not self._waiting:
@@ -84,7 +88,9 @@ class Gateway:
     """The parts that all connections share.
 
     Attributes:
-        client: with the gateway's own key. If there is a key, no client's request goes through it.
+        client: the gateway's own connection to the cluster, with its own key. Without a key, it serves all Kafka
+            clients. With a key, their requests go through their users' connections in `logins`, so that the nodes
+            check each user's rights, and this one serves only the gateway itself, as for metadata.
         memory: bytes that the connections hold.
         fetched: bytes that fetches have collected for their responses.
         counts: the metrics that requests add to.
@@ -151,7 +157,9 @@ class ShareMember(msgspec.Struct):
 
 
 class Session:
-    """One connection.
+    """The state of one Kafka client's connection.
+
+    A *member* is the consumer that uses this connection to take part in a group.
 
     Attributes:
         login: the user's client; None until it has logged in.
@@ -160,14 +168,21 @@ class Session:
         is_librdkafka: the client has named that library, or a binding of it, as its software.
         has_joined: it has sent JoinGroup.
         lost_group: the classic group that no longer knows its member from an earlier connection; empty after a join.
-        rejoining_group: the group in which its member had to drop its positions; empty once it has fetched offsets.
-        incomplete_member: the member of the consumer protocol whose next heartbeat has to have all fields.
+        rejoining_group: the group that has refused its member, which so has to join again and drop its positions.
+            At its next fetch of that group's offsets, the gateway warns of partitions that have records but no
+            committed offset, and clears this.
+        incomplete_member: the user, group and id of a member that was asked to repeat its heartbeat with all fields.
+            A KIP-848 heartbeat has only what has changed, which is too little after a move from another gateway. If
+            the next heartbeat is incomplete too, the member is fenced.
         has_mechanism: SaslHandshake has succeeded.
         sends_bare_token: its next frame is the token of its login, without a header, as after SaslHandshake version 0.
         closing: why the connection is closed after this response; empty if it is not.
-        repeats: one for each of its batches with acks=0 that a node has refused; done once that is settled.
+        repeats: a future for each batch with acks=0 that an overloaded node has refused. The client never hears of
+            that, so the gateway sends the batch again. Later batches wait for these futures, to keep the order.
         share, share_member: its share session, and the member whose heartbeats it carries.
-        is_expected: it is closed unless its next request comes soon.
+        is_expected: its next request should come soon, so it is closed after a shorter idle time. Set by version 0 of
+            AddOffsetsToTxn, after which librdkafka may wait for ever for a coordinator that has left, unless one of
+            its connections ends.
     """
 
     def __init__(self, gateway: Gateway, host: str) -> None:

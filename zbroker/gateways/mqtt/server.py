@@ -1,6 +1,14 @@
 """One node's MQTT server, from its start to its end: it waits for its topics, stands by, and perhaps takes over.
 
-A server never goes back to an earlier role. It ends instead, and its node starts a new server.
+The servers of all nodes join the consumer group `_mqtt`, which has one partition (`Membership`). The member that is
+assigned this partition is its *owner*, and becomes the active server. The others stand by.
+
+A server never goes back to an earlier role. It ends instead, and its node starts a new server. So no state of a former
+role has to be undone, and a take-over always builds its state from what is stored. A server also ends if a topic that
+its role needs is deleted, or gets other partitions.
+
+The `Directory` is the server's copy of the cluster's topics, nodes and users. The `Gate` decides whether a new
+connection logs in, is relayed, waits or is closed.
 """
 
 from __future__ import annotations
@@ -33,11 +41,16 @@ if TYPE_CHECKING:
 STOP_S = 4.0
 """A stopping server ends after so long, even if it could not save."""
 _EXPECTED_ENDS = (Resignation, ProducerFenced, OutOfOrderSequence, Diverged, OffsetOutOfRange, *TOPIC_GONE)
-"""A successor has taken over, or a take-over has to sort out what has changed."""
+"""The errors after which the server simply starts again: it was replaced or has given up its role, a log has lost
+records, or a topic is gone. The next take-over reads the topics as they are then."""
 
 
 class Server:
-    """The pure server. Its host gives it connections, and asks for its reports."""
+    """The pure server.
+
+    Its `Host` is no machine, but the code that runs it: a process with real sockets, or the simulator. The host gives
+    it connections, and asks for its reports.
+    """
 
     def __init__(self, host: Host, settings: MqttSettings, limits: Limits | None = None) -> None:
         self._host = host
@@ -52,7 +65,7 @@ class Server:
         self._membership = Membership(self._requests, self._clock, settings.node)
         self._gate = Gate(self._requests, self._directory, self._clock, settings, self._limits)
         self._layout: dict[str, tuple[str, int]] = {}
-        """The topics that the server's present role depends on."""
+        """The id and the number of partitions of each topic that the server's present role depends on."""
         self._is_chosen = False
         self._is_stopping = False
         self._has_ended = False
@@ -72,7 +85,7 @@ class Server:
         self._gate.accept(socket)
 
     def stop(self) -> None:
-        """Saves, leaves the group, and ends."""
+        """Saves the snapshot if it is active, leaves the servers' group so that another takes over, and ends."""
         if not self._is_stopping:
             self._is_stopping = True
             self._tasks.cancel(self._roles)
@@ -95,13 +108,18 @@ class Server:
             return self._directory.problem
         ports = ((self._settings.listen, False), (self._settings.tls_listen, True))
         clauses = [self._gate.relays.problem(is_tls=is_tls) for address, is_tls in ports if address is not None]
+        # Each clause says why a port's clients cannot be relayed. `max` picks one that is not empty, if there is any.
         clause = "the server is taking over" if self._is_chosen else max(clauses)
         if clause and self._requests.problem:
             clause = f"the server waits for the cluster ({self._requests.problem})"
         return Problem(clause) if clause else None
 
     def report(self) -> Report:
-        """Returns the server's state and metrics."""
+        """Returns the server's state and metrics.
+
+        For the node's findings, `crowdings` has the limits that are nearly reached, and `denials` the users that have
+        lately sent forbidden messages.
+        """
         events = self._events
         counts = {} if self.active is None else self.active.counts()
         counts["relayed_connections"] = {"": len(self._gate.relays.upstreams)}
@@ -157,7 +175,7 @@ class Server:
     def _on_tick(self) -> None:
         self._clock.on_tick()
         if self._membership.is_late:
-            self._clock.on_silence()
+            self._clock.on_silence()  # the fault that cuts off the cluster may keep clients away too
         self._gate.on_tick()
         if self._membership.is_cut_off:
             raise FailOver(f"it has not reached the cluster for {SILENCE_MAX_S:.0f} s")

@@ -1,10 +1,14 @@
 """Knows which public keys may connect to the plain port, and gives each caller a client that acts as its user.
 
-The port sends requests with its own key. If it speaks CURVE, it names the caller in them. Otherwise it cannot tell
-callers apart, and all act as the port's own user. Either way, the nodes check the rights.
+The port connects to the nodes with its own key. If callers connect to the port with CURVE, ZeroMQ's encryption, it
+learns each caller's public key, and names that key in its requests. The nodes allow that only to the cluster's key,
+which the port then needs, and check the rights of the named user. So a caller's write goes through `client_of(key)`,
+and the leader refuses it if that key's user may not write. Without CURVE, the port cannot tell callers apart, and all
+act as the port's own user.
 
-Whatever the port keeps, it keeps under a `UserClient`. A user that changes gets a new client, so nothing that was
-fetched with former rights is served any more.
+The port keeps no state that a caller depends on, but it has caches, such as of topics' metadata. Each belongs to a
+`UserClient`. If a user's rights or keys change, it gets a new client, so nothing that was fetched with former rights is
+served any more.
 """
 
 from __future__ import annotations
@@ -50,7 +54,11 @@ class Users:
         return key in self._users
 
     async def check_right(self, client: UserClient, right: Right, topic: str) -> None:
-        """Raises `Forbidden` if a caller is known to lack a right, so that a program fails at its start."""
+        """Raises `Forbidden` if a caller is known to lack a right.
+
+        This is for the requests with which a program begins, such as for a ticket. The nodes would refuse only its
+        first write or read, which may come much later.
+        """
         known = self._users.get(client.key)
         if known is None or may(known, right, topic):
             return

@@ -1,9 +1,14 @@
 """Keeps the producer ids of closed logins, so that the same user's next login continues them with a higher epoch.
 
-A *login* is one user's clients in `zbroker web`. When there are many users, logins are closed and opened often.
+A *login* is what `zbroker web` keeps for one user: its own producers and other clients of the cluster, with that user's
+rights. Only a limited number stay open. So if more users take turns, each request may close a login and open another.
 
-A partition remembers each producer id for seven days. With a new id for each login, users who take turns would add
-an entry to the nodes' memory with every request.
+A partition remembers each producer id for seven days. With a new id for each login, such users would add an entry to
+the nodes' memory with every request.
+
+A *writer* is a login's producer, or the writer of one of its tables. `lend` gives it an id before its first write, and
+`take_back` takes the id after its last. For a producer, `has_ended` must be true by then. Otherwise two writers could
+use one id, and the new one's epoch would fence the batches that the old one still sends.
 """
 
 from __future__ import annotations
@@ -15,7 +20,7 @@ from zbroker.client.producer.producer_loop import ProducerLoop
 from zbroker.protocol.messages import MetadataReply
 
 EPOCH_MAX = 1 << 30
-"""Half of the epochs remain for the writer's own use."""
+"""An id is passed on only below this epoch. The upper half is left for the writer, which raises it after failures."""
 
 
 class Writer(Protocol):

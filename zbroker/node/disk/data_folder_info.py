@@ -1,6 +1,13 @@
-"""Reads what a data folder contains without opening it: its node, its cluster and its topics.
+"""Reads a data folder's node, cluster and topics, checks that a node may use it, and recognizes the oldest format.
 
-These functions take no lock and write nothing, so that they also work while a node uses the folder.
+A starting node locks its folder and records the start (`DataFolder`). These functions take no lock and write nothing,
+so that they also work while a node uses the folder. They refuse a folder of another node, of a newer format, or with
+foreign files.
+
+Two releases came before 0.2.0, and both wrote format 1 into `node.json`. A folder of the *first* has other files and
+batch headers, and has to be migrated. A folder of the *second* can be used as it is. If the second release was started
+on a folder of the first, it failed, but only after it had replaced `node.json`. If the node had been killed, it also
+truncated the metadata log. `is_of_first_release` recognizes both accidents.
 """
 
 from __future__ import annotations
@@ -29,7 +36,7 @@ FORMAT = 2
 """The format of new and of migrated folders.
 
 The two releases before 0.2.0 both said 1. The second one's folders have the layout of format 2, and keep their number,
-so that this release can be undone. The first one's are recognized by `is_of_first_release`, and migrated.
+so that an upgrade can be undone. The first one's are recognized by `is_of_first_release`, and migrated.
 """
 JOURNAL_FORMAT = 3
 """The format of a folder that has had a journal. Older releases would not replay it, and check only this number."""
@@ -50,7 +57,9 @@ class Identity(msgspec.Struct, omit_defaults=True):
 
     Attributes:
         software: the version of zbroker that ran here last.
-        start, clean: `DataFolder.start` and `DataFolder.clean_shutdown_token`.
+        disk_id: random, and chosen with the folder. By it, the cluster notices a node that is back with another disk.
+        start: the time of the last start, in seconds since the epoch.
+        clean: the disk token at the last shutdown if that was clean, and else 0.
         migrating: the files of a migration are written, and perhaps not all in place yet.
         open: the node comes from the first release, which had no keys, and has let other machines in ever since.
         starts: only the first release counted its starts.
@@ -120,13 +129,14 @@ def is_of_first_release(folder: Path, identity: Identity | None) -> bool:
     """Whether the folder has to be migrated, or its migration finished.
 
     Raises:
-        DataFolderError: the second release has cut its metadata.
+        DataFolderError: the second release was started on this folder of the first, and has truncated its metadata.
     """
     if identity is None or identity.format != 1:
         return identity is not None and identity.migrating
     if identity.starts is not None:
         return True
-    # The second release replaces `node.json` before it gives up on such a folder.
+    # `node.json` is the second release's, but that may have replaced it in a folder of the first. So the metadata log
+    # decides. If its first batch has an intact header of today's form, the first release has not written it.
     metadata = folder / METADATA_FOLDER
     if not (metadata / FIRST_CLUSTER_ID).exists():
         return False
@@ -141,7 +151,11 @@ def is_of_first_release(folder: Path, identity: Identity | None) -> bool:
 
 
 def _check_metadata_is_whole(folder: Path) -> None:
-    """If a log was not closed, the second release cuts it at its checkpoint, and saves that with one field less."""
+    """Raises `DataFolderError` if the second release has truncated the first release's metadata log.
+
+    It does so at the checkpoint of a log that was not closed. It then saves the checkpoint in its own form, which has
+    one field less than the first release's, and so shows the accident.
+    """
     with contextlib.closing(RealFiles(folder, descriptors=1)) as files:
         body = durable_file.load(files, f"{METADATA_FOLDER}/{file_names.CHECKPOINT}", checkpoint.MAGIC)
     if body is not None and len(msgspec.msgpack.decode(body)) == _SECOND_CHECKPOINT_FIELDS:

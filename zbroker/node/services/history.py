@@ -64,7 +64,11 @@ class History:
 
     @property
     def ends_at_start(self) -> bool:
-        """Whether the last ends have come after brief runs. An earlier, longer run only shows when the fault began."""
+        """Whether the last ends have come after brief runs.
+
+        Only the last `FAILING_ENDS` count. A service may run for days, crash, and then fail at every start, and that
+        first long run must not hide this.
+        """
         return self._brief_ends >= min(self._ends, FAILING_ENDS)
 
     def on_exit(self, end: Exit, *, is_scheduled: bool) -> None:

@@ -3,7 +3,19 @@
 The *tail* is the records that arrive while the browser's page is open. The pure modules `search` and `tail` decide
 which offsets are needed, and this module fetches them and sends the browser its events. A `Scan` is one partition's
 part of a search. Records are decoded and filtered through `aside`, on another thread, so that the event loop can serve
-other pages meanwhile.
+other browsers meanwhile.
+
+A *page* of a search is one screenful of results, with a range of offsets in each partition. The query's `seek` says
+where the first page lies: at the oldest or newest record, an offset or a time. For a later page, `before` or `after`
+has the offsets at which it ends or begins. A scan starts at its `origin`, and has read as far as its `position`, which
+may be lower if it goes backward. Its `offset` is where the next fetch begins. After a seek to a time, `period_offset`
+is the offset of that time, and records from there on count only if they are not older.
+
+A topic may get more records than a browser can show. The tail then shows the newest ones, and only counts the others.
+Without a filter, it does not even fetch them.
+
+The console reads only committed transactions. So in the replies here, `high_watermark` is the last stable offset.
+`replicated_end` is the true high watermark if an open transaction holds readers back, and -1 otherwise.
 """
 
 from __future__ import annotations
@@ -31,15 +43,15 @@ from zbroker.operations.console.tail import Tail
 from zbroker.protocol.messages import Topic
 
 Emit = Callable[..., Awaitable[None]]
-"""Sends a page an event: its name, its data, and optionally its id."""
+"""Sends the browser an event: its name, its data, and optionally its id."""
 
 FETCHES_MAX = 8
 """Partitions that a search reads at a time."""
 SAMPLE_RECORDS, SAMPLE_BYTES = 20, 32 << 10
-"""Of the records in which a misspelt field is looked for."""
+"""A search without a match looks in so many records, of at most this size, whether its filter misspells a field."""
 PROGRESS_S = 0.25
 GATHER_S = 0.1
-"""How long before a tail's next update its partitions are fetched again."""
+"""The least pause between a tail's rounds of fetches, and how long before its next update the next round begins."""
 
 
 async def open_scans(client: ConsoleClient, topic: Topic, query: Query, partitions: list[int]) -> list[Scan]:
@@ -92,12 +104,12 @@ async def read_page(client: ConsoleClient, topic: Topic, query: Query, scans: li
 
 
 def event_id(topic: Topic, positions: Positions) -> str:
-    """What a page sends as `Last-Event-ID` to go on from these positions."""
+    """What a browser sends as `Last-Event-ID` to go on from these positions."""
     return f"{topic.topic_id}.{format_positions(positions)}"
 
 
 class TailReader:
-    """Sends a page the records from some positions on. Each partition has a fetch that waits at its leader."""
+    """Sends a browser the records from some positions on. Each partition has a fetch that waits at its leader."""
 
     def __init__(self, client: ConsoleClient, topic: Topic, query: Query, positions: Positions, emit: Emit) -> None:
         self._client, self._topic, self._query, self._emit = client, topic, query, emit
@@ -123,7 +135,8 @@ class TailReader:
     async def _follow(self, number: int) -> None:
         while True:
             await self._catch_up(number)
-            await asyncio.sleep(GATHER_S)
+            await asyncio.sleep(GATHER_S)  # lets records gather, so that not each one costs a fetch
+            # The browser gets nothing before the next update, so an earlier fetch would be of no use.
             await asyncio.sleep(self._update_at - GATHER_S - monotonic())
 
     async def _catch_up(self, number: int) -> None:

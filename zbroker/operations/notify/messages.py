@@ -5,7 +5,11 @@ records into a *line* with a count, and a message lists many lines. A line's *so
 until a message with it has been delivered, and `settled` tells the reader how many records it may commit. An erasure
 removes waiting records too.
 
-Keys and values never reach a title, which becomes a mail's header, and stay on their line in a body.
+An *alarm record* is any record of a topic that the command watches. The command also reports the cluster's *problems*,
+which other modules track. Those use `Message`, `key_text` and `make_title` from here.
+
+Keys and values come from any producer, so they must not be able to forge a mail's header or another alarm. They never
+reach a title, which becomes such a header, and their line breaks are escaped in a body.
 """
 
 from __future__ import annotations
@@ -34,7 +38,8 @@ from zbroker.protocol.messages import Erasure, TopicSchema
 ITEMS_MAX = 100
 """Problems or different records in one message."""
 RECORDS_KEPT = 10_000
-"""Different records that wait for one URL as text. Beyond that, only the first record of as many further keys does."""
+"""How many lines may wait for one URL. Beyond that, a key without a line still gets one, up to twice this number, so
+that one noisy device cannot hide the others. All other new values are only counted, in one line for each topic."""
 VALUE_BYTES_MAX = 500
 KEY_BYTES_MAX = 100
 PROBLEM_KEY_BYTES_MAX = 64
@@ -51,7 +56,8 @@ class Message(NamedTuple):
 
     Attributes:
         items: a text for each problem or record, the most important first.
-        stand_in: what is sent if the service refuses even the beginning of the first item. It has no key or value.
+        stand_in: what is sent if the mail or chat service at the URL refuses even the beginning of the first item. It
+            has no key or value.
     """
 
     title: str
@@ -94,7 +100,10 @@ def as_readable(record: Record, schema: TopicSchema | None) -> Record:
 
 
 class Notice(Record, frozen=True):
-    """A text about a topic that is sent like one of its records, but that no erasure reaches."""
+    """A text about a topic that is sent like one of its records, but that no erasure reaches.
+
+    For example, it says that some offsets cannot be read, and may have been alarms.
+    """
 
 
 class RecordPlace(NamedTuple):
@@ -117,10 +126,12 @@ class Line(NamedTuple):
         last: the same for the last of these records.
         offset: the offset of the first record, in `partition`.
         recent: the last records, up to `TIMES_MAX`.
-        extremes: of the records before these, the two with the lowest and the highest timestamp, which stand for all.
-        first_back: how many records from the end the first record is, as of `next_lines`.
+        extremes: of the records before these, the two with the lowest and the highest timestamp. The older records
+            are not kept singly, so an erasure removes them all if it selects both of these, and otherwise none.
+        first_back: how many records from the end the first record is, as of `next_lines`. A line of records that are
+            only counted advises `zbroker consume --last` with this number.
         is_return: whether the key has returned to this value after another value.
-        alarm: the value, if it is a record of `Stream.alarm`.
+        alarm: the value, if a stream app's `.alarm` has written it. It is then shown as a sentence.
     """
 
     topic: str
@@ -173,8 +184,10 @@ class Line(NamedTuple):
 class RecordDigest:
     """Records that wait for a URL until a message has named them. Equal records are counted, and memory is bounded.
 
-    A key's last line is always its latest record, or "on, off, on" would end with "off". So a value that returns gets
-    a second line, which moves to the end each time. The first line keeps its place, so repeats never postpone it.
+    A key's last line is always its latest record. If equal records were simply joined, "on, off, on" would be listed
+    as "on (2 times)", "off", and the device would seem to be off. So a value that returns gets a second line, which
+    moves to the end each time: the lines are "on", "off", "on". The first line keeps its place, so repeats never
+    postpone it.
 
     Attributes:
         added: how many records it has ever got.
@@ -198,7 +211,11 @@ class RecordDigest:
 
     @property
     def has_quiet_source(self) -> bool:
-        """Whether a record waits whose key was not in most of the last messages, and so has not caused the storm."""
+        """Whether a record waits whose key was in fewer than half of the last `BURST` messages.
+
+        After `BURST` messages in quick succession, further ones are delayed. Such a key has not caused that, so the
+        caller lets the next message go sooner.
+        """
         return any(2 * sum(source in named for named in self._last_sources) < BURST for source in self._lines)
 
     def add(self, records: Iterable[Record]) -> None:

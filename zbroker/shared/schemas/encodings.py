@@ -1,7 +1,13 @@
 """Notices a client whose encoding contradicts a topic's schema.
 
-Most values simply fail to decode in the wrong encoding. But the byte `5` is 5 in JSON and 53 in MessagePack, and the
-MessagePack number 10 is a blank line.
+Most values simply fail to decode in the wrong encoding, but a value of one byte can silently change its meaning. The
+byte 0x35 is the text `5`, and so the number 5 in JSON, but the number 53 in MessagePack. The number 10 in MessagePack
+is the byte 0x0A, which a reader of JSON takes for a blank line instead of a number.
+
+Producers, consumers and apps ask `contradicts` whether this can happen in a topic, and `check_encoding` refuses such a
+value. `warning_for_text` is for values that are given as text, as over HTTP. `has_packed_numbers` serves
+`zbroker produce` and changes of a schema. `protobuf_mismatch` is for writers of JSON or MessagePack to a topic whose
+schema asks for Protobuf.
 """
 
 from __future__ import annotations
@@ -31,7 +37,11 @@ def protobuf_mismatch(serializer: object, schema: TopicSchema | None) -> str:
 
 
 def has_packed_numbers(schema: TopicSchema | None) -> bool:
-    """Returns whether a schema is meant for plain numbers in MessagePack. Schemas of objects often omit `type`."""
+    """Returns whether a schema is meant for plain numbers in MessagePack.
+
+    A schema of objects that omits `type` allows numbers too, but is not meant for them. So the schema must also have
+    no field other than `WHOLE_VALUE`, which stands for a value that is no object.
+    """
     return contradicts("json", schema) and schema_fields(schema).keys() <= {WHOLE_VALUE}
 
 

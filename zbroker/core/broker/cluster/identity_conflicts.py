@@ -38,7 +38,8 @@ class DuplicateNode(msgspec.Struct):
         rightful_address: where the node is whose name it is.
         copied: both run on the same data folder, of which one is a copy.
         since, heard_at, notified_at: its first and last handshake, and when it was last notified; ms, monotonic.
-        are_both_alive: both are there.
+        are_both_alive: its handshakes have come for `DUPLICATE_AFTER_MS`, while the rightful node was heard too. So
+            it is a second process, and no replaced machine or delayed message.
     """
 
     incarnation: int
@@ -135,7 +136,11 @@ class IdentityConflicts:
         self.misdirected.setdefault(sought, {})[by] = now
 
     def on_accepted(self, name: str, incarnation: int) -> None:
-        """Ends a conflict if the refused node now has the name: a slow node hears old messages for long."""
+        """Ends a conflict if the refused node now has the name.
+
+        A slow node may go on receiving a peer's old messages long after the peer has restarted. It then takes the new
+        incarnation for a duplicate, until the old messages end.
+        """
         duplicate = self.duplicates.get(name)
         if duplicate is not None and duplicate.incarnation == incarnation:
             self.forget(name)

@@ -1,4 +1,7 @@
-"""Finds the coordinator of a group, a queue or a transactional id. It is the base class of the three services.
+"""Finds the coordinator of a group, a queue or a transactional id.
+
+Here, a *service* is the part of the broker for one of these three kinds, and no program that nodes start. This module
+has their base class.
 
 Each name hashes to one partition of an internal topic, and that partition's leader is its coordinator. A request for a
 name goes to that partition's shard if this node leads it, and is otherwise refused with the leader's name. A client

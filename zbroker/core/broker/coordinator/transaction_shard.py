@@ -191,6 +191,7 @@ class TransactionShard:
             report=self._report,
         )  # fmt: skip
         if follows_crash_of_all(partition, had_clean_shutdown=self._had_clean_shutdown()):
+            # The crash may have lost a part of any transaction, so each id is marked `may_be_partial`.
             self.coordinator.doubt_transactions()
         partition.resume_ticks()
         self._on_loaded(now)

@@ -34,7 +34,10 @@ def limit_used_up(facts: NodeFacts) -> Iterator[Problem]:
 
 
 def loads_filling(facts: NodeFacts) -> Iterator[Problem]:
-    """Yields the topics whose names of `produce --once` will soon keep new files out."""
+    """Yields the topics whose loads have nearly used up a limit, at which further files would be refused.
+
+    `produce --once` keeps a group for each file that it has loaded, and groups are limited.
+    """
     for topic, share in facts.crowding_loads.items():
         prefix = f"{LOAD_PREFIX}{topic}:"
         pattern = prefix.replace(".", "[.]")

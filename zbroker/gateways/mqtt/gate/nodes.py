@@ -1,6 +1,7 @@
 """Resolves the nodes' host names, so that a standby can reach the active server, and that one can recognize standbys.
 
 The host names come from the cluster's metadata, and not from the table `_mqtt`, which others than nodes may write.
+The type `Host` is no machine: it is the process or simulator that runs the server, and does the lookups.
 """
 
 from __future__ import annotations

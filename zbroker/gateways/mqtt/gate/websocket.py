@@ -1,4 +1,8 @@
-"""A WebSocket as a `Socket`, so that the rest of the server sees only MQTT's bytes.
+"""Wraps a WebSocket as a `Socket`, so that the rest of the server sees only MQTT's bytes.
+
+Browsers can speak MQTT only over a WebSocket. `arrival` handles their HTTP upgrade, and then puts this class between
+the TCP socket, its *carrier*, and the MQTT connection, its *receiver*. The carrier calls `on_data` with frames, and the
+receiver's `on_data` gets their content. `write` goes the other way.
 
 A frame's bytes are passed on as they arrive. No frame is collected, so the limits for packets bound the memory.
 """
@@ -17,11 +21,21 @@ from zbroker.gateways.mqtt.wire.reasons import Refusal, malformed
 FRAMES_A_TURN = 128
 """How many frames of one connection are decoded in a turn. One read may have 10,000, which would delay the others."""
 FRAME_BYTES = 16 << 10
-"""The largest frame that is sent. paho copies the frame for each packet in it."""
+"""The largest frame that is sent. The client paho copies the frame for each packet in it, so a large frame of small
+packets would slow it down."""
 
 
 class WebSocket:
-    """See `Socket`. It is the receiver of the socket that carries it. `on_fault` is called for a wrong frame."""
+    """One WebSocket connection. `on_fault` is called for a wrong frame.
+
+    It ends in up to three steps. `_has_carrier_ended`: TCP brings no more bytes, but received frames may still wait.
+    `_has_ended`: the receiver gets no more bytes, because those frames are done, a frame has ended the connection, or
+    the server has closed it. `_is_closed`: the server has called `close`, which implies `_has_ended`.
+
+    Attributes:
+        problem: why the carrier's TLS has failed, if it has.
+        waited: the seconds for which the connection waited in the kernel before the server accepted it.
+    """
 
     def __init__(self, host: Host, carrier: Socket, on_fault: Callable[[Refusal], None]) -> None:
         self.receiver: Receiver = carrier.receiver
@@ -46,27 +60,27 @@ class WebSocket:
     # For the server ---
 
     def write(self, data: bytes) -> int:
-        """See `Socket`."""
+        """Sends bytes as binary frames. Returns how many bytes wait in this process, including earlier ones."""
         if self._frames.state is ConnectionState.OPEN:
             starts = range(0, len(data), FRAME_BYTES)
             self._send(*(BytesMessage(data[start : start + FRAME_BYTES]) for start in starts))
         return self._unsent
 
     def set_reading(self, is_reading: bool) -> None:
-        """See `Socket`."""
+        """Stops or resumes reading from the carrier."""
         self._is_reading = is_reading
         self._update_reading()
 
     def has_ended(self) -> bool:
-        """See `Socket`."""
+        """Returns whether the receiver will get no more bytes."""
         return self._has_ended or (not self._is_behind and self._carrier.has_ended())
 
     def start_tls(self, _received: bytes) -> None:
-        """See `Socket`."""
+        """Must not be called: TLS is the carrier's job."""
         raise AssertionError("TLS begins before the WebSocket")
 
     def close(self) -> None:
-        """See `Socket`."""
+        """Sends a closing frame, and closes the carrier."""
         if self._is_closed:
             return
         self._is_closed = self._has_ended = True
@@ -77,7 +91,7 @@ class WebSocket:
     # For the carrier ---
 
     def on_data(self, data: bytes) -> None:
-        """See `Receiver`."""
+        """Takes the carrier's next bytes."""
         if self._has_ended:
             return
         self._frames.receive_data(data)
@@ -85,14 +99,14 @@ class WebSocket:
             self._read_frames()
 
     def on_end(self) -> None:
-        """See `Receiver`."""
+        """Notes that the carrier brings no more bytes. The receiver is told once the waiting frames are done."""
         self._has_carrier_ended = True
         self.problem = self._carrier.problem
         if not self._is_behind:
             self._end()
 
     def on_drained(self) -> None:
-        """See `Receiver`."""
+        """Notes that the carrier has sent all bytes that waited, and tells the receiver."""
         self._unsent = 0
         self._answer_ping()
         if not self._is_closed:
@@ -129,7 +143,8 @@ class WebSocket:
         if isinstance(event, TextMessage):
             self._close_code = CloseReason.UNSUPPORTED_DATA
             self._on_fault(malformed("its WebSocket has a text frame, and MQTT needs binary frames"))
-        elif self._frames.state is ConnectionState.OPEN:  # so wsproto has made up the event
+        elif self._frames.state is ConnectionState.OPEN:
+            # A client's closing frame would have changed the state. This event is how wsproto reports a wrong frame.
             self._close_code = event.code
             self._on_fault(malformed(f"its WebSocket has a malformed frame ({event.reason})"))
 

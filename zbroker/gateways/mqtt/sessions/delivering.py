@@ -4,6 +4,19 @@ A connected client with room gets a message at once. Otherwise the message goes 
 drained when the client has room again. The order is kept: a session first gets its unacknowledged messages again, then
 its backlog, and only then new messages as they come.
 
+A session's `link` is its client's connection, and None while the client is absent. A client has *room* if its link has
+few unsent bytes and, for QoS 1 and 2, fewer unacknowledged messages than its `window`. A `Form` is a message encoded
+for sending, which subscribers with equal options share.
+
+A backlog lists only partitions and offsets (`refs`), and the messages are loaded from the log when they are due. The
+list is limited. With a limit of 2, messages at the offsets 10, 14, 15 and 20 leave 10 and 14 *listed*, and 15 in
+`behind`, from where the session later reads the log itself. Messages with QoS 0 are not kept for an absent client. For
+a slow client, they are listed as `overflow`, and dropped beyond a limit of bytes. `RETAINED_SLOT` stands in the list
+for the retained messages of a new subscription, which `Listing` finds step by step.
+
+A `Share` is a shared subscription, with a backlog of its own. It *lends* each message with QoS 1 to one member, and
+gets it back if that member leaves without acknowledging it.
+
 A record is delivered only if it lies in the topic to which its key is routed, or is a refused will. Otherwise the right
 to write any one topic would be enough to send commands to all devices. After `turn_deliveries` deliveries, further new
 records wait for the next turn, so that a large fan-out does not stop the server's heartbeats.
@@ -57,7 +70,10 @@ class Delivering:
     # New messages ---
 
     def on_records(self, partition: str, records: list[Record], is_own: bool) -> int:
-        """Applies committed records of one batch, as far as they fit into this turn. Returns how many."""
+        """Applies committed records of one batch, as far as they fit into this turn. Returns how many.
+
+        `is_own` says that an MQTT server has written the batch, and not another producer.
+        """
         topic_of = self._routing.at(partition, records[0].offset)
         targets_of = self._tree.targets
         deliveries_max = self._limits.turn_deliveries
@@ -93,11 +109,15 @@ class Delivering:
         if targets:
             self._listing.before_replacing(message.topic, targets)
         if not message.payload:
+            # The time is kept so that a connection which has waited for long cannot bring back an older value.
             self._history.clears.note(message.topic, sent_at(message.timestamp, message.headers))
         self._retained.apply(message)
 
     def _on_misrouted(self, record: Record, topic: str) -> None:
-        """Reports a command in the wrong topic. A key that no route matches need not be meant as an MQTT topic."""
+        """Reports a record that has subscribers, but was written to another topic than its key is routed to.
+
+        The caller leaves out keys that go to the default topic, since those may be ordinary keys, not MQTT topics.
+        """
         sentence = (
             f"a record for {shown(record.key)} in the topic {record.topic} reaches no MQTT subscriber; write it to "
             f"the topic {topic}, to which that key is routed"
@@ -112,7 +132,7 @@ class Delivering:
         sending = self._sending
         sender = message.sender
         for session, subscription in targets.items():
-            if sender is not None and sender == session.token:
+            if sender is not None and sender == session.token:  # its own message, which No Local may exclude
                 if (remote := self._tree.match(session, message)) is None:
                     continue
                 subscription = remote
@@ -134,12 +154,12 @@ class Delivering:
     def _queue(self, session: Session, message: Message, subscription: Subscription) -> None:
         partition, offset = message.ref
         if session.known_below is not None and offset < session.known_below.get(partition, 0):
-            return
+            return  # a take-over reads the log again, and the snapshot already accounts for this message
         backlog = session.backlog
         is_online = session.is_online
         has_qos = message.qos and subscription.options & QOS_BITS
         if partition in backlog.behind or not (has_qos or is_online):
-            return
+            return  # the session will read it from the log, or it has QoS 0 and the client is absent
         if has_qos or not _overflows(session):
             is_listed = backlog.add(message.ref, self._limits.backlog)
         elif not (is_listed := backlog.add_overflow(message, self._limits.unsent_bytes)):
@@ -149,6 +169,7 @@ class Delivering:
             backlog.keep(message.ref, message)
         session.is_waiting = True
         if session.expiry:
+            # A successor would find the message in the log, so saving the session can wait for the next checkpoint.
             self._changes.saver.lagging[session.key] = None
         if is_online and isinstance(session, Share):
             self.drain(session)
@@ -241,7 +262,8 @@ class Delivering:
             session.backlog.refs.popleft()
             self._changes.save_soon(session)
             return True
-        if session.content_bytes > self._changes.saver.writer.record_max // 16:  # they are saved with the session
+        # Unacknowledged retained messages are saved whole in the session's record, and may take only a part of it.
+        if session.content_bytes > self._changes.saver.writer.record_max // 16:
             return False
         message = self._listing.take(page)
         cursor.after = message.topic
@@ -267,7 +289,10 @@ def _comes_as_new(session: Session, cursor: RetainedCursor, message: Message, qo
 
 
 def _is_echo(session: Session, message: Message) -> bool:
-    """Returns whether a bridge has published a retained message itself. Its broker may have a newer value by now."""
+    """Returns whether the client is a Mosquitto bridge that has published a retained message itself.
+
+    The message is not sent back, since it could replace a newer value in that Mosquitto broker.
+    """
     return session.link is not None and session.link.is_bridge and (CLIENT, session.token) in message.headers
 
 

@@ -8,6 +8,16 @@ for another reason, or cannot be set aside, its write ends with an error.
 
 The reader is called the partition's *follower*, and is no replica. It *applies* each committed record, which means that
 it passes the record on to the subscribers.
+
+One client's messages may go to several partitions, which commit independently, and must still reach subscribers in the
+order of sending. So `append` groups them into *runs*. Here, a run is a client's consecutive messages to one partition,
+and a *track* is that partition's state in `Order`. If a client sends two messages to A and then one to B, it has two
+runs. B's follower gets a *stop* at the second run's first offset, and waits there until the run in A is applied, or A
+counts as stalled.
+
+A message is *forbidden* if its user has no right to publish it. Before MQTT 5, the server cannot refuse a single
+message with QoS 1 or 2, and must not lose what it acknowledges. So such messages, and forbidden wills, are stored in a
+topic for administrators, which the server never reads.
 """
 
 from __future__ import annotations
@@ -57,6 +67,7 @@ class Log:
 
     Attributes:
         partitions: by name.
+        origins: who has sent unacknowledged messages, which their records do not say. Limits per sender need that.
         writer_of: by MQTT topic, the writer of the partition that stores its messages.
         size: the bytes of the records that are not acknowledged yet.
         acknowledged_at: when the last batch was acknowledged, by the wall clock.
@@ -95,6 +106,7 @@ class Log:
         return Partition(writer, follower)
 
     def _unfenced_writer(self, partition: NamedPartition, producer_id: int) -> Writer:
+        """Returns a writer for forbidden messages. A replaced server may still write these, since none is delivered."""
         return Writer(self.requests, partition, replace(self.claim, producer_id=producer_id, generation=0), 0)
 
     def _add(self, topic: Topic, partitions: list[Partition]) -> None:
@@ -119,7 +131,7 @@ class Log:
         return {name: partition.follower.offset for name, partition in self.partitions.items()}
 
     def written(self) -> Offsets:
-        """Returns the offsets below which the server knows of all its records."""
+        """Returns the offset in each partition at which the last batch that the server knows to be committed ends."""
         return {name: partition.writer.end for name, partition in self.partitions.items()}
 
     def is_stalled(self) -> bool:
@@ -142,7 +154,7 @@ class Log:
         writer.append(write)
 
     def append_forbidden(self, write: Write) -> None:
-        """Has a message written that no subscriber may get."""
+        """Has a forbidden message written to the administrators' topic, from which no subscriber gets it."""
         self.size += write.size
         self.forbidden.append(write)
 
@@ -154,7 +166,7 @@ class Log:
         self.requests.events.received += len(writes)
         for end, write in enumerate(writes, reply.base_offset + 1):
             if (run := write.run) is not None:
-                if run.earlier is not None and not run.end:
+                if run.earlier is not None and not run.end:  # the first committed record of a run that follows another
                     self._order.add_stop(end - 1, run)
                 run.uncommitted -= 1
                 run.end = end
@@ -177,7 +189,9 @@ class Log:
         if (run := write.run) is not None:
             write.run = None
             run.uncommitted -= 1
-            run.find_awaited()  # or a client whose messages are all refused would leave an endless chain of runs
+            # This unlinks the earlier runs that are over. Followers do that when they reach a stop, but refused
+            # messages get no stop, so the chain of a client whose messages are all refused would grow for ever.
+            run.find_awaited()
         if isinstance(error, InvalidRecord) and topic == original_topic(topic):
             self._set_aside(topic, write, str(error))
         else:

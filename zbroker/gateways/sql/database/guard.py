@@ -33,6 +33,7 @@ _QUERY_NODES = ("SELECT_NODE", "SET_OPERATION_NODE", "RECURSIVE_CTE_NODE")
 
 def parse_select(connection: duckdb.DuckDBPyConnection, sql: str) -> list[Node]:
     """Returns the nodes of one `select`. Raises `InvalidRequest` for a syntax error, and otherwise `SqlError`."""
+    # The port itself handles the forms of `declare` and `fetch` that it supports, so only other forms come here.
     if _CURSOR.match(sql):  # DuckDB would only find a syntax error
         problem = (
             "a cursor only goes forward, within its transaction; write `declare c cursor for …` and `fetch 9 from c`"

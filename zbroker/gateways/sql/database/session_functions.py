@@ -23,7 +23,7 @@ _NO_FIELD = 'there is no column "user"; for the name of the login, write current
 
 
 def named_in(sql: str) -> list[str]:
-    """Returns the functions that a statement may call. Defining all would slow every panel down."""
+    """Returns the functions that a statement may call. Defining all of them would slow every statement down."""
     return sorted(set(map(str.lower, _NAME.findall(sql))))
 
 
