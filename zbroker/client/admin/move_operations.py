@@ -69,7 +69,7 @@ async def _start(planned: list[messages.Move], remove: str | None) -> None:
     """Sends a plan, in several requests if it is large.
 
     The plan's first part is sent last, together with the node to remove. The removal may lower the number of replicas
-    of the internal topics, so it must not take effect before the other moves are accepted.
+    of the internal topics, and is refused while a partition without a move would stay on the node.
     """
     first, *others = list(split_list(planned)) or [[]]
     for part in others:

@@ -5,6 +5,9 @@ has a producer id, an epoch and sequence numbers. For each producer, the last fi
 all that are not written yet. The state follows from the log's headers alone, so every replica has the same. Idle
 producers expire by run time, not by the clock: a leader whose clock is wrong forgets nobody.
 
+For example, a producer has written batches with the sequences 0 to 4 and 5 to 9. A batch with 10 to 12 is new. One with
+5 to 9 is a duplicate, and is answered with the first one's offset. One that begins at 15 is refused as out of order.
+
 A *producer snapshot* is this state at one offset, saved in a file, so that a restart reads only the later headers. A
 *rollback* takes the state in memory back to an earlier offset, after a truncation or a failed write. For that, the
 batches that newer ones have pushed out are kept aside for a while. Below `rollback_limit`, the state has to be rebuilt
@@ -14,7 +17,7 @@ An outbox may repeat its last batch after months. So the newest producer id of e
 earlier ids expire like all others (see `protocol.outbox_epochs`).
 
 Each run of a short program is a new producer, so idle producers are stored compactly (see `idle_producers`). That
-changes no answer: whatever concerns such a producer wakes it first.
+changes no answer: whatever concerns such a producer first *wakes* it, which unpacks its block of idle producers.
 
 A transactional producer also has an open transaction or a last marker. An open transaction's *hold* is its first offset
 that is still in the log. The last stable offset cannot pass the lowest hold. The module is pure.

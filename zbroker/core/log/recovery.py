@@ -14,12 +14,19 @@ checkpoint nobody knows what had been flushed, and every hole counts as damage. 
 checkpoint's recovery point, or below the log's entry in `flushed_ends`, is damage too. So is a whole log that is in the
 `inventory`, and has neither a checkpoint nor a segment.
 
+For example, the recovery point is 100, the batch at 120 is all zeros, and valid batches follow it. If one of these has
+a flush mark which says that the log was on disk up to 125, the hole is damage, and the later batches stay. If no mark
+reaches beyond 120, nor does `flushed_ends`, it is a torn write, and the log ends at 120.
+
+`inventory` lists the logs that have had files, and `flushed_ends` records how far logs were flushed.
+
 Nothing is truncated without a copy. What looks like a torn write goes to `cut_off`. What the disk has failed to read,
 or what no crash explains, may have been acknowledged, and goes to `set_aside`.
 
 The only copy of a log stays closed while the disk fails to read a file that cannot be rebuilt.
 
-Unused space (`unused_space`) is neither a torn write nor damage, and is trimmed.
+Unused space, the zeros that are written ahead of a segment's batches (`unused_space`), is neither a torn write nor
+damage, and is trimmed.
 
 A packed segment has no flush marks, and needs none: it was on disk before it was packed, with everything before it.
 """
@@ -166,6 +173,7 @@ def recover(
 
 
 def _wait_unless_derived(path: str, error: OSError) -> None:
+    """Raises `ReadFailed` for a file that cannot be rebuilt, so that the log stays closed and tries again later."""
     if path.endswith((file_names.LOG, file_names.PACK, file_names.CHECKPOINT, file_names.CLEANER_STATE)):
         raise read_failed(path, error) from error
 
@@ -199,11 +207,13 @@ class _Recovery:
         self.leader_epochs, self.epochs_known = self._load_epochs()
         self.bases = sorted(packed.union(file_names.offsets(self.listing, file_names.LOG)))
         self.fsync_failed = file_names.FSYNC_FAILED in self.listing
+        """Whether a flush failed in the last run. The page cache may then show bytes that are not on disk."""
         self.state = RecoveredLog(self.leader_epochs, ProducerStates(settings.producer_expiry))
         self.sizes: dict[int, int] = {}
         self.packed_sizes: dict[int, int] = {}
         self.is_checkpoint_saved = False
         self.flushed_below: int | None = None
+        """How far the flush marks after the first hole say that the log was on disk; None until a hole needs that."""
         self.deleted_segments: list[int] = []
         self.loaded_indexes: dict[tuple[int, int], Index] = {}
 

@@ -7,6 +7,10 @@ matters, and each request's docstring gives it with its reasons.
 Beside its segments and its checkpoint, a log has an *epoch table* (where each leader epoch begins), *producer
 snapshots* (the producers' state at an offset), and the *cleaner's state* (what compaction has done). A *swap* puts a
 compacted segment in the place of old ones. A request's `token` is the caller's, and comes back in the log's event.
+
+Some properties tell the storage how to treat a request. `may_run_inline`: it is too short to be worth a thread.
+`may_cut_segments`: it may shorten, replace or delete segments, so it waits until the journal has no live entry of
+the log. `disk_evidence`: what its completion shows about the health of the disk.
 """
 
 from __future__ import annotations
@@ -205,7 +209,7 @@ class Maintenance(StorageRequest):
         first_snapshot: gives the first segment that stays a snapshot, before the others are deleted.
         obsolete_snapshots: offsets of the producer snapshots to delete.
         cleaner_state: for a swap: it is saved first, so that recovery finishes a swap that a crash interrupts.
-        is_swap_over: after a swap: the file says that none is under way any more.
+        is_swap_over: set by `run` once the cleaner's saved state no longer names the swap, unless the disk is full.
         trim: for closing: (base offset, size) of the last segment, if its file has unused space.
         creates_folder: the log has no files yet.
         adds_entry: the log is added to the `inventory` once the checkpoint is saved.
@@ -235,6 +239,7 @@ class Maintenance(StorageRequest):
     first_snapshot: SnapshotSource | None = None
     lost: LostOffsets | None = None
     is_loss_saved: bool = False
+    """Set by `run` once `lost` is on disk. On a full disk, the request goes on without saving it."""
     removal: Removal | None = None
     size: int = 0
 

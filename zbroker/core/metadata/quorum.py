@@ -162,7 +162,9 @@ class MetadataQuorum:
         """The records below this offset were on disk at the start, and no leader has replaced them."""
         self.overruled_partitions: set[tuple[str, int]] = set()
         self._no_op_end = -1
+        """The offset after this leader's first batch, or -1. Once that is applied, the leader is the controller."""
         self._announced = (-1, -1)
+        """The epoch and the high watermark that the followers were last told."""
         self._leader_since = -1
         self._heartbeat_at = 0
         self._snapshot_sender: SnapshotSender | None = None
@@ -728,6 +730,7 @@ class MetadataQuorum:
                 voters = uncommitted.voters or self.voter.initial_voters
                 records = recover_from_quorum_loss(uncommitted, voters, remaining)
             elif election is not None and election.may_lack_records and uncommitted.cluster_id is not None:
+                # Lost records may have given out producer ids. A range is skipped, so that none is given out twice.
                 election.may_lack_records = False
                 next_ids = allocate_producer_ids(uncommitted, self.node)
                 records = [msgspec.structs.replace(next_ids, count=PRODUCER_IDS_SKIPPED)]

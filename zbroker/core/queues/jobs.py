@@ -20,6 +20,10 @@ page 0 has one entry and the bit 3 in `present` and `dead`, page 1 has one entry
 In a queue that is ordered by key, at most one job of a key is leased. Only the key's first job that is not dead is
 *offered*, that is, marked as ready, and only while no job of the key is leased.
 
+An entry has a time and a *kind*, which says by which clock that time counts, or that the job is dead. `ledger.reached`
+has, for each kind, the time up to which entries are due. A dead job is deleted when it is due. A key is a hash, and 0
+for a job that needs no order.
+
 All changes of pages and leases go through this module, so it also tracks what has to be written.
 """
 
@@ -123,7 +127,9 @@ class PartitionJobs:
         self.numbers: list[int] = []
         self.errors: dict[int, str] = {}
         self.discards = Discards(ledger)
+        """The *marks* of jobs that were discarded before the cursor reached them. It passes them without a lease."""
         self.copies = Copies(ledger)
+        """The queue's own copies of jobs' records. Such a job no longer needs its record in the topic."""
         self.ready: OrderedDict[int, None] = OrderedDict()
         self.suspects: OrderedDict[int, None] = OrderedDict()
         self.due: OrderedDict[Any, None] = OrderedDict()

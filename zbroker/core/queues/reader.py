@@ -14,6 +14,13 @@ A log can lose records at both ends, and the jobs have to follow:
   logs agree, and the jobs from there on are dropped. For example, the cursor is at 100, and the new leader's log agrees
   only up to 90. If the cursor stayed, the new records 90 to 99 would count as finished, and never run.
 
+Compaction and erasures remove records from the middle. The *audit* reads the records of the jobs that are set aside
+again and again, and finishes the jobs whose records compaction has removed. After an erasure, a similar search goes
+through the unfinished jobs once.
+
+The reader fetches only committed transactions. So in the replies here, `high_watermark` is the last stable offset, and
+`replicated_end` is higher if an open transaction holds readers back.
+
 These rules always hold:
 
 - After a change of leader, no job is leased until the new leader has confirmed the record before the cursor, by its
@@ -107,7 +114,7 @@ class Topic:
 
     Attributes:
         topic_id: empty until the metadata have provided it.
-        latest: how many of its first partitions begin at their end.
+        latest: in the partitions with lower numbers, the queue begins at the end. In the others, at the first record.
         erasure: the id of its last erasure.
         retention: after how many ms it deletes records, or None.
         to_read: partitions that may have new records or need a read, the next one first.
@@ -138,6 +145,7 @@ class Source(PartitionJobs):
         end: the highest end offset that the leader has reported, at the time `heard_at`.
         held_back_at: where an open transaction begins, or -1. It was first heard of at `held_back_since`.
         heard_for: the number of the last request of a worker that came before the leader was asked for that end.
+            For a later request, `end` may lack a record that its producer knows to be stored (`awaits_end`).
         ahead: the cached chunks from the cursor on, without a gap.
         passed: the cached chunks before the cursor, the newest last.
         reads: the pending reads, by kind.

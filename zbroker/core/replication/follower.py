@@ -6,6 +6,10 @@ discards what it has beyond, accepts the probe, and then appends what follows. O
 `diverged`, and the leader probes at a lower offset. A lost append ends the session with the answer `gap`. The
 follower's owner, `Replica`, decides whom it follows, and makes a new follower for each leader epoch.
 
+For example, this log ends at 15, and has epoch 3 from offset 0 on. The leader has epoch 3 up to 12, and epoch 4 from
+there to 14. Its probe at 14 names epoch 4, and gets `diverged`. Its probe at 12 names epoch 3, and agrees. The follower
+discards its records from 12 on, and gets the leader's.
+
 The follower truncates only at the beginning of a session. Committed records before the beginning of the leader's log
 may go then. It discards other committed records only if the epoch is recorded as an unclean election, or in a *full
 resync*, which the leader allows once this replica cannot be elected. Without an unclean election, it first sets aside
@@ -132,6 +136,7 @@ class Follower:
         self._reserved_for_repairs = reserved_for_repairs
         self._lacks_room = lacks_room
         self._is_refusing = False
+        """Whether the last batches were refused because the topic has used up its share of the disk."""
         self._repair_bytes = self.lacking_bytes = 0
         self._leader_damage: list[tuple[int, int]] = []
         self._may_discard = False
@@ -140,7 +145,9 @@ class Follower:
         """What the leader lacked when this follower asked for its whole log."""
         self._work: Work = "changing"
         self._set_aside_from = 1 << 62
+        """The records from this offset on were set aside for the present probe, so a kept tail ends there."""
         self._has_kept_tail = False
+        """Whether the present repair has saved its kept tail, so that the log may now be cut."""
         self._accepted_at = -1
         """Where the log ended when the last probe was accepted."""
         self._backlog_from = 0
@@ -154,19 +161,22 @@ class Follower:
         self._has_agreed = False
         """The log is known to be a prefix of this leader's log, so later probes need not compare them."""
         self._durable_epoch = -1
+        """The newest epoch whose start was saved in this session. Commits count this log once it is the leader's."""
         self._starting_epoch = False
+        """Whether the log was asked in this session to save the start of the leader's epoch."""
         self._received = 0
         """The bytes of batches that have arrived in this session, from which the leader's `send_limit` follows."""
         self._probe: AppendEntries | None = None
         self._next_probe: AppendEntries | None = None
         """The probe that came while the log is cut for another one: its session is the one that counts."""
         self._reported = (-1, -1, -1)
+        """The written offset, the flushed offset and the durable epoch at the last answer."""
         self._read_round = 0
         self._moving_start = False
         self._log_start = 0
         """Where the leader's log begins, as it last said."""
         self.has_diverged_committed = False
-        """What counts as committed here is not in the leader's log."""
+        """What counts as committed here is not in the leader's log. The metadata then need the leader's snapshot."""
 
     # Messages ---
 

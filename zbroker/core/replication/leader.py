@@ -50,6 +50,14 @@ no record of an older epoch is committed by counting replicas (Raft, section 5.4
 
 The high watermark also waits for a follower outside the ISR that keeps up. To join, a follower needs all committed
 records, and in a steady flow a follower that is a little slower than the others would never have them.
+
+For example, the leader has written up to offset 12, and its two in-sync followers up to 12 and 9. The high watermark is
+then 9. If the second follower lags for too long, the leader proposes an ISR without it. The high watermark moves to 12
+only once the controller has committed that ISR, since the follower could be elected until then.
+
+All partitions share one *link* to each other node. Small appends go at once, on its *live lane*. Larger amounts are
+*bulk*, and wait in the link's queue, as copies do. A follower is *slow alone* if its link is far slower than those of
+the other in-sync followers, and `min_insync` holds without it.
 """
 
 from __future__ import annotations
@@ -127,14 +135,16 @@ class Leader:
 
     Attributes:
         epoch: its leader epoch. `epoch_start`: the offset at which that began.
-        high_watermark: all below it is committed; -1 until it is exposed.
+        high_watermark: all below it is committed; -1 until the followers' answers in this epoch have shown it.
         isr: the in-sync replicas as committed, or the voters of the metadata partition.
-        joining: those whose joining of the ISR was proposed and counts already.
+        joining: those whose joining of the ISR was proposed. Commits wait for them already, since the controller may
+            have accepted them.
         awaited: followers outside the ISR that keep up; the high watermark waits for them, so that they can join.
         elr: the eligible leader replicas, which are outside the ISR and may lead next.
         former: the replicas from before a running move; empty if there is no move.
         proposed: the ISR that is proposed, None where none is.
-        sent_beyond: the offset below which something was sent to a follower in this epoch.
+        sent_beyond: the offset below which something was sent to a follower in this epoch. If a full disk takes such
+            batches back, their offsets must not be used again in this epoch, so the leader resigns.
         newer_epoch: an epoch that is newer than this one, of which a follower knew; -1 otherwise.
     """
 
@@ -192,7 +202,7 @@ class Leader:
         for node in [node for node in self.followers if node not in replicas]:
             gone = self.followers.pop(node)
             gone.release_link()
-            self._sessions[node] = gone.session  # it may come back in the same start, and has followed that far
+            self._sessions[node] = gone.session  # if it comes back, it ignores sessions with lower numbers
         for node, incarnation in sorted(replicas.items()):
             known = self.followers.get(node)
             if known is None or known.incarnation != incarnation:
@@ -283,7 +293,7 @@ class Leader:
                     self._probe_common_epoch(follower, answer.log_epoch, answer.log_end)
             case "gap":
                 self._on_gap(follower, answer)
-            case "not_ready":  # it says so once it is
+            case "not_ready":  # the follower answers `ready` once it has taken up the epoch
                 follower.wait_until(self._now + follower.reply_timeout)
             case "full":
                 follower.wait_until(self._now + FULL_MS)
@@ -731,7 +741,11 @@ class Leader:
         self._send(follower.node, message, batches, follower.uses_bulk_lane)
 
     def _may_skip(self, node: str) -> bool:
-        """Returns whether a follower may skip the damage. A new replica's move must not replace an intact replica."""
+        """Returns whether a follower may skip the offsets that are damaged here.
+
+        A replica that a move adds may not, as long as a former replica may have these records. The move would
+        otherwise end, and delete their only intact copy.
+        """
         others = (self.followers.get(each) for each in self.former if each != self.settings.node)
         return node in self.former or all(repairs.has_no_more(follower, self.log) for follower in others)
 
@@ -851,9 +865,9 @@ class Leader:
         if follower.state == "streaming" and caught_up >= self.log.end_offset:
             return False
         if follower.state != "streaming" and now - follower.link.heard_at < lag_max:
-            lag_max *= EPOCH_START_FACTOR  # it answers for other partitions, and comes to this one
+            lag_max *= EPOCH_START_FACTOR  # its node answers for other partitions, and will reach this one
         elif not follower.written and now - follower.link.first_write_at < lag_max:
-            lag_max *= EPOCH_START_FACTOR  # it creates the files of other partitions, and comes to this one
+            lag_max *= EPOCH_START_FACTOR  # its node creates other partitions' files, and will reach this one
         since = follower.caught_up_at if follower.is_slow_alone else max(follower.caught_up_at, follower.queued_at)
         return now - max(since, follower.level_at) > lag_max + self._lag_allowance(follower)
 
@@ -893,7 +907,7 @@ class Leader:
         return now - follower.caught_up_at <= (self.settings.max_lag_ms + self._lag_allowance(follower)) // 2
 
     def _may_join(self, follower: FollowerProgress) -> bool:
-        """In this epoch, and with everything that is committed (KIP-966, KIP-320).
+        """Returns whether a follower is in this epoch, and has everything that is committed (KIP-966, KIP-320).
 
         All that was committed before this epoch lies below its start, for the leader was in sync when it was
         appointed; all since lies below the high watermark.

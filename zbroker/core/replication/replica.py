@@ -136,7 +136,9 @@ class Replica:
         self.reserved_for_repairs: Callable[[], int] = lambda: 0
         self.lacks_room: Callable[[bool], bool] = lambda _: False
         self._resigned_for: list[tuple[int, int]] = []
+        """The damage at the last resignation. If elected again with the same damage, the replica leads."""
         self._rejoin_deadline: int | None = None
+        """Until when readers of damaged records are told to try again; None until the first such read of a leader."""
         self._high_watermark = 0
         self._recovered_below = 0
         """The records below this offset are from before the node's start."""
@@ -200,7 +202,9 @@ class Replica:
             return
         self.leader_and_isr = leader_and_isr
         if self.has_resigned and before is not None and _members(before) != _members(leader_and_isr):
-            self._resigned_for = []  # the epoch that a replica's removal begins is no answer to a resignation
+            # A change of the replicas may begin an epoch too. That is no sign that nobody else can lead, so this
+            # replica may resign again for the same damage.
+            self._resigned_for = []
         same = before is not None and leader_and_isr.epoch == before.epoch
         if same and before is not None and leader_and_isr.leader == before.leader:
             if self.leader is not None:
@@ -360,8 +364,9 @@ class Replica:
         assert leader_and_isr is not None
         self.state = "leading"
         self._rejoin_deadline = None
-        # Only committed segments are packed. With too few replicas in sync, a restarted leader has no other way to
-        # know that, and the follower that it needs could not pack its copy.
+        # Only committed segments are packed, so they show how far the log is committed. With too few replicas in sync,
+        # a restarted leader cannot find that out otherwise. The follower that has to catch up would then never hear
+        # that its copy is committed, and could not pack it.
         packed_below = next((each.end_offset for each in reversed(self.log.segments) if each.packed_size), 0)
         self._high_watermark = max(self._high_watermark, packed_below)
         self.leader = Leader(

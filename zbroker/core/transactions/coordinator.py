@@ -11,6 +11,9 @@ An *instance* is one run of a producer with the id, known by its producer id and
 earlier instances. The end of a transaction raises the epoch too, which fences its late requests, unless the client asks
 to keep its epoch.
 
+For example, a producer commits at epoch 4, and the answer, which gives it epoch 5, is lost. It repeats the request with
+epoch 4. The id's state still has that epoch as `decided_for`, so the producer gets the same answer, and is not fenced.
+
 After a crash of all nodes, or a start from disk images, an open transaction may have lost some of its targets or
 batches (`may_be_partial`). Its commit is then refused, unless the producer checks the transaction itself, or could not
 repeat it (`_describe_loss`).
@@ -107,7 +110,8 @@ class TransactionCoordinator:
     ) -> None:
         """
         Args:
-            may_lack_records: this election or an earlier one was unclean. The earlier leader may never have loaded.
+            may_lack_records: this election or an earlier one was unclean, so the state may lack its last changes. An
+                earlier one counts since its leader may have ended before it had loaded the state and acted on that.
             new_producer_id: may raise an error after which a retry helps.
         """
         self.transactions = transactions
@@ -125,9 +129,11 @@ class TransactionCoordinator:
         self._completed: dict[str, int] = {}
         """Ids that are idle without a record of that, each with the run time since when."""
         self._doubted = {each.producer[0] for each in transactions.values()} if may_lack_records else set()
-        """Producer ids of which partitions may know a higher epoch, and would fence the next."""
+        """The loaded producer ids, if records may be lost. Partitions may know a higher epoch of such an id, and would
+        fence its next epoch. So it is replaced by a new producer id when its epoch is raised."""
         self._inherited = {each.producer[0] for each in transactions.values()}
-        """Producer ids that no new instance gets. After a disk image, a running instance may have any later epoch."""
+        """All loaded producer ids. An `init` replaces such an id by a new one. The state may come from a disk image,
+        and a running instance may then have any later epoch of the old id."""
         self._unsaved_doubts: dict[str, None] = {}
         """Ids whose `may_be_partial` is in no record yet."""
         for name in self.unfinished:  # a restart of the cluster loses some run time, which must not delay a timeout

@@ -16,6 +16,10 @@ group     its offsets                                            it has had memb
 queue     its declaration                                        jobs wait, and it has no worker
 ========= ====================================================== ==============================================
 
+A group is *behind* if it has not read records that were there at an earlier look (`earlier_ends`). If a partition ended
+at 500 then and ends at 900 now, a group at 400 is behind, and one at 600 is merely busy. A *copy* of a service is its
+process on one node.
+
 An app, a view and a bridge with a group keep the id of that group, so a part stays in its place when it stops. A
 topic that does not exist is drawn as `missing` while a part needs it.
 """
@@ -122,6 +126,7 @@ class Flow:
         self._earlier_ends = facts.earlier_ends
         self._ends_before_pauses = facts.ends_before_pauses
         self._is_whole = facts.is_whole
+        """Whether the facts are complete. Only then does the absence of a topic or a writer show that it is gone."""
         self._failing_services = {_service_of(one) for one in facts.findings if one.code == "service_failing"}
         self._running: set[str] = set()
         """The ids of the parts that have a connected writer."""
@@ -263,7 +268,7 @@ class Flow:
                 continue
             position = Position(one.topic, self._topics[one.topic].id, one.partition, one.high_watermark - one.lag)
             earlier_end = earlier_ends.get((position.topic_id, one.partition)) or 0
-            # Kafka's clients commit behind their last record, and so stay before a transaction's marker.
+            # Kafka's clients commit the offset after their last record, and may so stay one short: at a marker.
             if position.offset + 1 < min(earlier_end, one.high_watermark):
                 overdue.append(position)
         if overdue:
@@ -323,7 +328,8 @@ class Flow:
         for part in owners.values():
             if part.id in self._running:
                 part.detail = part.detail or "running"
-            # A bridge without a name becomes another part when its source is changed.
+            # A bridge without a name becomes another part when its source is changed. So if a running bridge writes to
+            # all its topics, it was replaced, and has not stopped.
             elif part.kind == "writer" or (part.id.startswith("unnamed:") and part.id not in not_replaced):
                 part.set_mark("gone", NOT_CONNECTED)
             elif part.kind == "view" or not part.id.startswith("group:"):  # the others' groups have members

@@ -9,6 +9,9 @@ A *release* is a node's files, its systemd unit and its virtual environment. Fil
 under their hashes in `CONTENTS`. `switch` later puts them into the node's folder, and restarts or reloads the node. The
 node's *record* in `STATE` has its current and its previous release (`model.Record`).
 
+A deployment locks the machine, looks at what is installed, stages files and installs an environment. It then checks the
+configuration in a *preview*, a temporary imitation of the node's folder, switches, and prunes what no release needs.
+
 Services can put links into a node's folder, and root must not be led elsewhere by them. So root never opens a path in
 there, and leaves that to a process of the nodes' user (`_as_user`).
 """
@@ -364,7 +367,7 @@ def check(node: str, files: dict[str, Any], environment: str, options: list[str]
     variables = _variables(node) | {"PATH": f"{environment}/bin:{PATH}"}
 
     def run() -> tuple[int, str]:
-        shutil.rmtree(preview, ignore_errors=True)  # empties the folder, since its parent is root's
+        shutil.rmtree(preview, ignore_errors=True)  # only empties it, since this user may not change its parent
         try:
             _fill(preview, loaded, [])
             _link_others(HOME / node, preview, deployed)
@@ -414,7 +417,11 @@ def remember(node: str, fields: dict[str, Any]) -> None:
 
 
 def _put(node: str, files: dict[str, Any]) -> None:
-    """Makes `files` the deployed files. In between, the record allows for both versions of each file."""
+    """Makes `files` the deployed files.
+
+    The record first gets both the old and the new hash of each file. So after an interruption, either version is known
+    as a deployed one.
+    """
     old = _record(node).get("written", {})
     new = {path: [file["digest"]] for path, file in files.items()}
     remember(node, {"written": {path: old.get(path, []) + new.get(path, []) for path in old | new}})
@@ -444,7 +451,11 @@ def _reload(node: str) -> None:
 
 
 def _mark_stopped(node: str, apps: list[str]) -> None:
-    """Tells a node which apps are stopped. The file is locked until the session ends, and only then is that a fault."""
+    """Writes the file that tells a node which apps this deployment has stopped.
+
+    The file is locked until the session ends. If the node finds it unlocked, the deployment was interrupted and has
+    left the apps stopped, which is a finding.
+    """
     file = STATE / f"{node}.stopped"
     if apps:
         _write(file, "\n".join(apps).encode(), 0o644)
@@ -483,7 +494,7 @@ def switch(releases: dict[str, Any], restarted: list[str], services: dict[str, l
     _run("systemctl", "enable", "--no-reload", *map(_unit, releases))
     _run("systemctl", "daemon-reload")
     if units := [_unit(node) for node in restarted]:
-        with contextlib.suppress(Failure):  # a new unit is not loaded
+        with contextlib.suppress(Failure):  # this fails for a new unit, which systemd has not loaded
             _run("systemctl", "reset-failed", *units)
         try:
             _run("systemctl", "restart", *units)

@@ -16,6 +16,9 @@ is enough:
   the previous controller the wait is shorter by an election timeout, since a majority had not heard it for that long
   when they elected a new one.
 
+For example, of the voters A, B and C, the process of C is killed. Its port refuses connections, A and B report that,
+and C is fenced at once. If C's machine loses power, nothing refuses, and C is fenced only after the session timeout.
+
 While nodes keep pausing, as under overload, these times are longer by the *allowance* (`pauses`).
 """
 
@@ -157,7 +160,7 @@ class ControllerService:
         self._checked_changes = -1
         """The draft's `records_applied` when `_advance_changes` last found nothing to do; else -1."""
         self._previous_controller: str | None = None
-        """The controller before this node."""
+        """The controller before this node, which is fenced sooner if it stays silent."""
         self._refused_connections: dict[str, dict[str, tuple[int, int]]] = {}
         """Reports that a node is gone, by node and reporter: the node's incarnation and the time of the report."""
         self._refused_since: dict[str, int] = {}
@@ -358,7 +361,7 @@ class ControllerService:
             found = find(draft)
             self._propose(draft, found)
             if found:
-                before = -1  # there may be more, and a proposal may come to nothing
+                before = -1  # the next tick searches again: there may be more steps, or `_propose` was refused
         self._checked_changes = before
 
     def _grow_topics(self, draft: ClusterState, now: int) -> None:

@@ -10,6 +10,9 @@ memory reaches. Then it copies all segments, from the log's start to there, into
 - the headers of each producer's last batches, by which duplicates are recognized, and its last marker;
 - the header of a new segment's last batch, so that the segment ends at the same offset.
 
+For example, the offsets 0 to 3 have a=1, b=1, a=2 and a tombstone for b. The map has a at 2 and b at 3, so 0 and 1 are
+removed. The tombstone goes in a later compaction, once its grace is over.
+
 A removed record is nil in its batch. A batch without records is left out, and the next one is marked `COMPACTED`.
 Offsets never change, and old and new segments agree on the newest value of each key.
 
@@ -133,8 +136,10 @@ class Compaction:
         self._folder = folder
         self._offset_map: list[dict[bytes, int]] = [{} for _ in range(SHARDS)]
         self._producer_batches: set[int] = set()
+        """The base offsets of producers' last batches and markers. Their headers stay even if no record does."""
         self._progress: Iterator[int] | None = None
         self._stop_offset = 1 << 62
+        """Where the first damaged segment begins. From there on, the log does not count as compacted."""
         self._writer: _SegmentWriter | None = None
         self._aborted = False
 
@@ -209,7 +214,8 @@ class Compaction:
                 marker = outcomes.find_marker(header, position)
                 if marker is None and header.next_offset > self.plan.start_offset:
                     raise DamagedSegment
-                is_aborted = marker is None or not marker.commit  # what is deleted may be open, and is never read
+                # A batch before the log start offset may have no marker. Nobody reads it, so it counts as aborted.
+                is_aborted = marker is None or not marker.commit
             yield batch, header, is_aborted
             position += header.size
 

@@ -72,7 +72,7 @@ class Conditions(NamedTuple):
         is_in_sync: the metadata have this replica in the ISR.
         has_slot: it is this replica's time slot, so no other replica replaces a segment now.
         may_rewrite: the node has the time and the room for another rewrite.
-        swap_delay_ms: a card has done a confirmed flush after so long.
+        swap_delay_ms: the time after which even a cheap SD card has really done a flush that it has confirmed.
     """
 
     now: int
@@ -92,7 +92,8 @@ class _Pass(msgspec.Struct, eq=False):
     """One pass.
 
     Attributes:
-        compaction_end: a request for a compaction reaches no further. Any writer may make one, with any ends.
+        compaction_end: where erasures that only ask for a compaction end at the latest. Any writer may ask for one,
+            with ends that the log never reaches, and the pass would wait for ever.
         clean: the segments that have no erased record, by base offset.
         failed: the segments that wait for another try, by base offset.
         journal_removals: the journal has no erased record once it has been removed so often; -1 until that is asked.
@@ -135,20 +136,24 @@ class Eraser:
         self.erasures: tuple[Erasure, ...] = ()
         self.last: Rule | None = None
         self._knows_erased = False
+        """Whether recovery has said which erasures the log has finished."""
         self._partition = 0
         self._copied_without = ""
-        """The last erasure that all leaders knew from which the log has copied since it was empty."""
+        """An erasure that the leader knew while this log was empty. The log never gets records that this erasure or an
+        earlier one has erased, so one pass finishes them all."""
         self._erased = Erased()
         self._pass: _Pass | None = None
         self._rewrite: Rewrite | None = None
         self._waiting: dict[int, _Waiting] = {}
         """The finished files by base offset, the oldest first."""
         self._obsolete: list[int] = []
+        """The base offsets of the rewritten files that were given up, and have yet to be deleted."""
         self._request: StorageRequest | None = None
         self._swap: SwapRewritten | None = None
         self._passes: dict[StorageRequest, _Pass | None] = {}
         """The pass of each outstanding request. Its result counts for no other."""
         self._is_checkpoint_stale = False
+        """Whether a new checkpoint has to be saved before the pass may end, as after a swap."""
         self._retry_at, self._retry_pause = 0, RETRY_MS
         self._failure = ""
 
@@ -231,7 +236,7 @@ class Eraser:
         if log.state != "open" or log.is_truncating or not self.pending:
             return
         if log.full:
-            self.abort()  # which makes room
+            self.abort()  # deleting the pass's new files makes room
             self.obstacle = "its disk is full"
             return
         work = self._pass = self._pass or self._begin_pass(given)
