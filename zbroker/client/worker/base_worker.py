@@ -48,8 +48,8 @@ from zbroker.shared.topics import check_name
 FAILURE_GRACE = 1.0
 """Seconds that a failed worker waits for its running handlers before it leaves the queue.
 
-A job that is still running when it leaves uses up an attempt. The wait spares the jobs that are just about to end, as
-by being refused.
+A job that is still running when it leaves uses up an attempt. The wait spares the jobs that a broken pool is about to
+refuse. Those are released, which uses no attempt (`pools`).
 """
 WORKER_ID_MAX = 64
 """The most characters that a node accepts."""

@@ -58,7 +58,7 @@ class Identity(msgspec.Struct, omit_defaults=True):
     Attributes:
         software: the version of zbroker that ran here last.
         disk_id: random, and chosen with the folder. By it, the cluster notices a node that is back with another disk.
-        start: the time of the last start, in seconds since the epoch.
+        start: the time of the last start, in seconds since the epoch. It grows with every start, whatever the clock.
         clean: the disk token at the last shutdown if that was clean, and else 0.
         migrating: the files of a migration are written, and perhaps not all in place yet.
         open: the node comes from the first release, which had no keys, and has let other machines in ever since.
