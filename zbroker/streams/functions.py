@@ -1,4 +1,13 @@
-"""The application's functions: what their parameters ask for, and the `State`, `Timer` and `Out` that they use."""
+"""Finds out how to call the functions that an app gives to its steps, and defines the types that they use.
+
+A function asks for what it needs by the annotations of its parameters. `def check(reading, seen: State[int])` gets each
+record's value and its key's state, and `def check(record: Record)` gets the whole record. `Function` reads the
+signature once, when the step is defined, so that a function with wrong parameters is refused before any record is read.
+`State`, `Timer` and `Out` are the public types that such functions receive and return.
+
+The module also converts the times that an app gives, such as a field with ISO 8601 text, to ms since the epoch
+(`event_time` and `in_zone`).
+"""
 
 from __future__ import annotations
 
@@ -23,7 +32,10 @@ from zbroker.streams.windows import Duration, milliseconds
 
 T = TypeVar("T")
 FIELD = "__zbroker_field__"
-"""The attribute by which a function says that it only reads this field."""
+"""The name of an attribute that `aggregates.getter` sets on the function which it makes for a field's name.
+
+For `mean("celsius")`, the attribute is "celsius". `Function.read_field` can then read that field without the function.
+"""
 
 
 class State(msgspec.Struct, Generic[T]):
@@ -48,11 +60,14 @@ class State(msgspec.Struct, Generic[T]):
 class Timer(msgspec.Struct):
     """The timer of one key, in event time. To receive it, give your function a parameter of this type.
 
-    Each key has one timer. When it is due, `on_timer` is called.
+    Each key has one timer. When it is due, the function that you gave as `on_timer=` to `App.each` or `Stream.process`
+    is called. For example, call `timer.after("5m")` for each reading of a device. Each call replaces the previous one,
+    so `on_timer` runs only after five minutes without a reading.
 
     Attributes:
         now: the key's event time, in ms since the epoch. This is the key's highest timestamp or, in `on_timer`, the
-            time for which the timer was set. After a timer has fired in a silence, the next record may be earlier.
+            time for which the timer was set. A timer also fires while its key sends nothing. If that key's delayed
+            records arrive afterwards, `now` may be earlier than it was in `on_timer`.
         due: when the timer fires, or None if it is not set.
     """
 
@@ -117,7 +132,8 @@ class Function:
     Attributes:
         takes_record: whether the first parameter is typed `Record`.
         state, timer: the names of the parameters that are typed `State` and `Timer`; empty if there is none.
-        state_type: the text between the brackets of `State[…]`, without the names of modules.
+        state_type: the text between the brackets of `State[…]`, without the names of modules. It describes the step's
+            state in the stage's fingerprint, so that an edit of the type is noticed.
     """
 
     def __init__(self, call: Callable[..., Any]) -> None:
@@ -164,7 +180,11 @@ class Function:
         return events.records() if self.takes_record else events.values
 
     def read_field(self, events: Events) -> list[Any] | None:
-        """The result for each event without a call for each, if the function only reads a field that they all have."""
+        """Returns the function's result for each event without calling it, which is faster.
+
+        That works if the function only reads one field (`FIELD`), and all values have the same type and that field.
+        Otherwise it returns None, and the caller calls the function for each event.
+        """
         if self._field is None or "." in self._field or len(kinds := set(map(type, events.values))) != 1:
             return None
         read = itemgetter if issubclass(kinds.pop(), dict) else attrgetter

@@ -4,6 +4,9 @@ After a power cut, a bridge may start before its cluster. A publisher keeps noth
 listening, so the bridge listens while it waits for a node, and holds these *early* messages in memory with their times
 of arrival. `EarlyBuffer` does that for an MQTT source. A `sub:` source has its own queue, and shares only the functions
 here.
+
+Nothing can be sent before a node has described the topic, because the bridge's writer is built from that description.
+These messages have nothing to do with a view's early records.
 """
 
 from __future__ import annotations
@@ -24,7 +27,15 @@ MESSAGE_OVERHEAD = 200
 ENDED_EARLY = "the bridge has ended before its last messages were stored"
 
 KeptBy = Literal["unkept", "session", "retained"]
-"""Who else has a message: nobody, the bridge's MQTT session if there is a session, or the broker from earlier on."""
+"""Says whether the MQTT broker from which the bridge reads can deliver a message again.
+
+- "unkept": it has QoS 0, so the buffer has the only copy.
+- "session": it has a higher QoS. If the bridge has a session at that broker from an earlier run, the session has the
+  message too.
+- "retained": the broker has stored it as its MQTT topic's last value.
+
+`mqtt.source` uses this to avoid storing a message twice, and to decide whether a message that finds no room is lost.
+"""
 
 
 def size_of(key: bytes | None, value: bytes | None, headers: Headers) -> int:
@@ -65,7 +76,10 @@ class EarlyMessage(NamedTuple):
 
 
 class EarlyBuffer:
-    """Early messages in the order of their arrival. The buffer has the size of a producer's."""
+    """Early messages in the order of their arrival. The buffer has the size of a producer's.
+
+    `add` does not enforce that size. The caller checks `is_full`, and leaves further messages out.
+    """
 
     def __init__(self, job: BridgeRun) -> None:
         self.messages: deque[EarlyMessage] = deque()
@@ -77,6 +91,7 @@ class EarlyBuffer:
         return self._bytes >= BUFFER_BYTES
 
     def add(self, key: bytes | None, value: bytes, headers: Headers = (), kept_by: KeptBy = "unkept") -> None:
+        # The bridge now holds a message, so a stop has to give it time to store that.
         self._job.is_ready = True
         self.messages.append(EarlyMessage(key, value, headers, monotonic(), kept_by))
         self._bytes += size_of(key, value, headers)

@@ -4,6 +4,19 @@ A bridge into a topic lets its `Source` listen until a node has answered, and th
 `TopicWriter`. A bridge out of topics opens its `Sink`, and runs a `TopicReader`. An archive is the exception:
 `ParquetSink` reads the topics itself. A bridge from topic to topic counts as a bridge out of topics. Meanwhile, threads
 tell the nodes what was dropped or set aside, so that it shows in the cluster's findings.
+
+A record that a table or a topic refuses is set aside in one of three topics for errors:
+
+- the topic that the user has chosen with `--errors-to`;
+- without that option, an SQL bridge's *own topic*, which is named after its group. Once that is in use, it also becomes
+  the job's `settings.errors_to`;
+- the *refused topic* of a sink topic, which is named after that topic.
+
+`retry_bridge` is `zbroker bridge --retry`. It delivers the records of these topics once more, and ends.
+
+Two conventions of `BridgeRun` recur. `job.persist` repeats a call while it raises `Away`, which means that the other
+side cannot be used now. And a sentence in `job.unfinished` says that the bridge has ended without delivering
+everything.
 """
 
 from __future__ import annotations
@@ -73,6 +86,7 @@ def run_bridge(job: BridgeRun) -> None:
                 _run_out_of_topics(job, admin)
         else:
             _run_into_topic(job, admin)
+    # `left_out` says which rows of a view the sink's table still lacks.
     if settings.has_end and job.left_out and not job.unfinished:
         job.unfinished = job.left_out
     is_finite = settings.has_end or settings.source.kind == "parquet"
@@ -129,13 +143,15 @@ def _retry_into_table(job: BridgeRun, admin: BatchClient) -> None:
 
 def _retry_nothing(job: BridgeRun, topic: str) -> None:
     problem = f"nothing is retried: there is no topic {topic} to which this user may write"
-    if not job.name:  # in a file, the retry may be meant for another bridge
+    # A bridge with a name usually comes from a file of several bridges. `--retry` then runs for each of them, and it is
+    # no mistake that some have set nothing aside.
+    if not job.name:
         raise BridgeError(f"{problem}; give the --group, --errors-to and --key of the running bridge")
     job.say(problem)
 
 
 def _report_retry(job: BridgeRun, admin: BatchClient, topic: str) -> None:
-    """Ends the warning about a topic for errors that nobody has chosen, if the retry has left no record there."""
+    """Ends the cluster's warning about an own or a refused topic, if the retry has left no record there."""
     if not (job.stopping.is_set() or job.set_aside[topic]):
         # A retry without records counts too, since a node may have missed the retry that has delivered them.
         part = PartOutcomes(reported_name(job), retried=max(1, job.messages))
@@ -158,10 +174,12 @@ def _reporting(job: BridgeRun) -> Iterator[None]:
         if (errors_to := job.settings.errors_to) is not None:
             counts.setdefault(errors_to, 0)
         taken = job.messages - earlier + sum(counts.values())
-        keys = job.tally.take() if len(counts) == 1 else None  # the tally does not tell topics apart
+        # The tally counts the delivered and the refused messages by key, but does not tell topics for errors apart.
+        keys = job.tally.take() if len(counts) == 1 else None
         totals = {}
         for topic, failed in counts.items():
-            # Nobody would look into a topic that nobody has chosen without a finding.
+            # Naming a key makes the nodes warn even of a single record. That is wanted unless the user has chosen the
+            # topic with `--errors-to`: without a finding, nobody would know that there is a topic to look into.
             key = job.last_key if topic != settings.errors_to or topic == own_topic(settings) else ""
             totals[topic, name] = PartOutcomes(
                 name, taken=taken, malformed=failed, error=job.last_error, rejected_key=key, keys=keys
@@ -192,7 +210,10 @@ def _run_into_topic(job: BridgeRun, admin: BatchClient) -> None:
 
 
 def _listen_until_described(job: BridgeRun, source: Source, admin: BatchClient) -> TopicDescription:
-    """Returns the sink's topic. A thread waits for the cluster, so that the source can listen meanwhile."""
+    """Returns the sink's topic. A thread waits for the cluster, so that the source can listen meanwhile.
+
+    The source keeps the messages that arrive until then in a buffer in memory (`early_buffer`).
+    """
     described: Future[TopicDescription] = Future()
     attempts = itertools.count()
 
@@ -204,7 +225,7 @@ def _listen_until_described(job: BridgeRun, source: Source, admin: BatchClient) 
             except UnknownTopic as error:
                 if not has_waited:
                     raise
-                # A cluster that was away may be about to be restored, and ending now would drop the buffer.
+                # A cluster that was away may be about to be restored, and ending now would lose the buffered messages.
                 job.wait_out(Away(str(error), Reason("no_topic", job.settings.sink.address)), "no topic")
         raise Stopped
 
@@ -278,7 +299,9 @@ def _run_out_of_topics(job: BridgeRun, admin: BatchClient) -> None:
             return
         job.say(f"a member has left the group {settings.group!r} with unread partitions; this bridge reads them")
         if settings.speed is not None:
-            job.pace = Pace(settings.speed)  # the first clock has passed their records
+            # `--speed` releases records by a clock that runs through their timestamps. That clock has already passed
+            # the records of the abandoned partitions, which would all be sent at once.
+            job.pace = Pace(settings.speed)
 
 
 def _deliver(job: BridgeRun, admin: BatchClient, topics: list[str], start: Any) -> list[TopicPartition]:

@@ -8,6 +8,13 @@ A snapshot is valid only until compaction passes `end`. Until then, the log has 
 later record that replaces one. For example, a snapshot ends at 1,000 and has key A, and offset 1,200 is A's tombstone.
 Once compaction has removed that tombstone, a reader of the snapshot would show A for ever. So `holds` asks the leader
 before a snapshot is used, and whoever cleans the folder removes an outdated one.
+
+A snapshot is also invalid once an erasure applies to it, once retention has deleted its first offset, or if the log has
+another record at the offset of its last one, as after a return to an old disk image. The summary has that record's
+fingerprint for the comparison.
+
+A snapshot has the file format of a part, and so is a subclass of `Part`, although it lacks the replaced records. It has
+nothing to do with the snapshots of producers or of the MQTT server.
 """
 
 from __future__ import annotations
@@ -33,7 +40,10 @@ from zbroker.shared.column_files import RAW_SNAPSHOT, SNAPSHOT, ErasedFiles, Fil
 
 
 class SnapshotSummary(Summary, frozen=True, kw_only=True):
-    """Describes the newest values of some offsets. Traits may also be those of replaced values.
+    """Describes the newest values of some offsets.
+
+    The traits are those of all values that the writer has read, including replaced ones. A needless trait only costs
+    time.
 
     Attributes:
         end: the offset up to which the log was read. Only markers lie between the last record and it.
@@ -45,7 +55,11 @@ class SnapshotSummary(Summary, frozen=True, kw_only=True):
 
 
 class Snapshot(Part):
-    """The values in the order of their offsets. Only the last record may be a tombstone."""
+    """Each key's newest value, in the order of the offsets.
+
+    Deleted keys are left out. The last record that was read is always included, so it alone may be a tombstone. The
+    constructor's `0, 1` below are the partition and the generation.
+    """
 
     _summary_type = SnapshotSummary
     summary: SnapshotSummary
@@ -63,17 +77,23 @@ class Snapshots:
         self._client = client
         self._topic = topic
         self._raw = raw
+        # The recipe is the folder for this topic, its schema and this version of zbroker. None: nothing can be shared.
         recipe = folder.recipe_of(topic)
         self._shared_dir = recipe and recipe / (RAW_SNAPSHOT if raw else SNAPSHOT)
 
     def take(self) -> Snapshot | None:
-        """Returns the newest valid snapshot, and removes newer invalid ones. The check also tests the right to read."""
+        """Returns the newest valid snapshot, and removes newer invalid ones.
+
+        The check fetches a record from the leader. So a user who may not read the topic gets an error, and not the
+        values that another reader has left in the folder.
+        """
         if (shared_dir := self._shared_dir) is None:
             return None
         names = itertools.filterfalse(ErasedFiles(self._topic.erasures, 0).includes, list_files(shared_dir))
         for name in sorted(names, key=lambda name: -name.end):
             shared = shared_dir / str(name)
             with contextlib.suppress(ColumnsDamaged):
+                # `pin` makes a hard link, which keeps the file for this reader if another reader removes it.
                 snapshot = Snapshot(
                     self._folder.files, self._folder.pin(shared), 0, 1, shared=shared, has_raw=self._raw
                 )
@@ -102,7 +122,8 @@ class Snapshots:
 
         Args:
             tables: the row groups, with the columns of a part.
-            shares: whether other readers get it in the place of older ones.
+            shares: whether other readers get it in the place of older ones. False if it has a column that only replaced
+                values had, which would otherwise be handed on from one snapshot to the next.
         """
         folder, shared_dir = self._folder, self._shared_dir
         if (
@@ -126,7 +147,9 @@ class Snapshots:
                 stack.pop_all()
         except BaseException as error:
             remove_file(path)
-            if isinstance(error, OSError):  # if the former snapshot has failed, its reader notices that by itself
+            # Usually the disk is full. `tables` may also have failed to read the previous snapshot's file, but the
+            # caller notices that damage by itself.
+            if isinstance(error, OSError):
                 return None
             raise
         if not shares:
@@ -137,6 +160,7 @@ class Snapshots:
         for older in list_files(shared_dir):
             if older.end <= summary.end:
                 remove_file(shared_dir / str(older))
+        # The file's name says which erasure was the topic's last when the records were read, so later ones are noticed.
         mark = mark_of(self._topic.erasures)
         name = FileName(summary.first, summary.end, summary.oldest, summary.newest, mark, secrets.token_hex(4))
         own, shared = self._folder.share(path, shared_dir, name)

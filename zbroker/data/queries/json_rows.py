@@ -31,7 +31,8 @@ def json_cells(result: duckdb.DuckDBPyRelation, *, drops_zero_fractions: bool = 
                 is_whole = f"abs({column}) <= {EXACT_IN_FLOAT} and {column} = trunc({column})"
                 cell = f"if({is_whole}, to_json({column}::bigint), {cell})"
         elif kind.id == "decimal" and str(kind).startswith("DECIMAL(38,"):
-            # The text must not depend on whether some record's fraction has given a product further places.
+            # A decimal times a field has `FACTOR_PLACES` further places if the field may have fractions. So 1.50 * 2
+            # may be 3.00 or 3.00000000000, depending on other records. Dropping those zeros gives 3.00 in both cases.
             cell = rf"regexp_replace({cell}, '(\.\d*?)(0{{{FACTOR_PLACES}}})+$', '\1').rtrim('.')::json"
         cells.append(cell)
     return cells

@@ -57,7 +57,11 @@ class HiddenRows:
         return [] if self._known is None else self._look_up(period & self._known)
 
     def update_all(self) -> list[Period]:
-        """Does the same for a topic in which a record may remove a row of any time."""
+        """Looks at all times again, and returns the times of the rows that appear or disappear.
+
+        A topic with removable rows, such as an app's table, needs this in place of `update`. There, a new record may
+        remove a row with any other timestamp, so a change in one period can affect all others.
+        """
         changed = self._look_up(ALWAYS)
         self._known = ALWAYS
         return changed

@@ -26,7 +26,11 @@ from zbroker.streams.functions import Function
 from zbroker.streams.kinds import SIZE_MAX
 
 Accumulators = list[Any]
-"""One accumulator for each aggregate. If they have taken correctable results, one more item follows (`members`)."""
+"""One accumulator for each aggregate.
+
+If they have taken results of an earlier step that may still be corrected, one more item follows, with which the module
+`members` keeps track of those results.
+"""
 INTEGERS_MAX = 1 << 99
 """Integers take the fast path if their sizes add up to less. Any bound far below the largest float would do."""
 NUMBERS = frozenset((type(None), bool, int, float))
@@ -44,8 +48,10 @@ class Column(NamedTuple):
 class Aggregates:
     """The named aggregates of a step, applied to columns of events.
 
-    Most attributes tell the planner what the step does if its input has updates, which are new values of rows that it
-    has had before.
+    Most attributes matter only if the step's input has updates, as when a machine's total goes from 5 to 7. A sum that
+    takes each update as a record gives 12, and so has to keep rows and replace the 5. `last` gives 7 either way, unless
+    the row is withdrawn. `fold` runs the user's own function, which cannot be undone. From the attributes,
+    `task.planner` decides whether the step keeps rows, and `task.flaws` whether to refuse the pipeline.
 
     Attributes:
         use_rows: whether any aggregate should count only the newest value of each row. All but `fold` should.
@@ -94,7 +100,11 @@ class Aggregates:
         return columns
 
     def partial_columns(self, events: Events) -> list[Column]:
-        """What events add whose values are `Partial`s."""
+        """Returns what events add whose values are `Partial`s.
+
+        A `Partial` has the accumulators of several records, which the stage before a `.key()` has already added up so
+        that it sends fewer records.
+        """
         slots = zip(*[partial.accumulators for partial in events.values], strict=True)
         return [
             Column(items, set(map(type, items)), aggregate.merge or aggregate.add)
@@ -126,7 +136,10 @@ class Aggregates:
                         raise aggregate.explain(row[slot], error)  # noqa: B904 - it has the error as its cause
 
     def merge(self, one: Accumulators, other: Accumulators) -> Accumulators:
-        """New accumulators with the records of both. Only for aggregates that split."""
+        """Returns new accumulators with the records of both.
+
+        Each aggregate must have `splits`: merging its accumulators of two parts gives that of the whole, as for a sum.
+        """
         return [
             aggregate.merge(first, second)  # type: ignore[misc]
             for aggregate, first, second in zip(self.all, one, other, strict=True)

@@ -36,6 +36,11 @@ class Gate:
     def limits(self, events: Events, earliest: int, watermark: int, _lag: int, /) -> list[int] | None:
         """Returns for each event the closing time up to which windows refuse it; None if no window does.
 
+        `watermark` is the step's watermark before these events. `events.watermarks` has the highest time that each
+        event's partition had reached with that event. Using both makes the answer independent of how the records were
+        divided into batches. The last argument, the *lag*, is by how many ms earlier steps may delay this step's input,
+        for example a join that waits for its grace. It is not a consumer's lag.
+
         Args:
             earliest: the earliest time of the events.
         """
@@ -63,15 +68,19 @@ class SharedGate(Gate):
 
 
 STEP_MAX = HOUR
-"""A record that is further ahead of its key's clock is a jump."""
+"""A timestamp that is more than this ahead of its key's clock is always a jump; see `KeyGate`."""
 STEP_MIN = 5 * 60 * SECOND
-"""A step up to this is no jump. Up to `STEP_MAX`, it is one if it exceeds half the time between two windows' starts."""
+"""A timestamp that is at most this far ahead of its key's clock is never a jump.
+
+Between this and `STEP_MAX`, it is a jump if it is ahead by more than half the time between two windows' starts. The
+shorter the windows, the smaller is the error that closes one too early.
+"""
 ON_TIME = 10 * SECOND
 """A timestamp so close to its record's arrival is right, and makes a jump only beyond `STEP_MAX`."""
 MERGE_WAIT_MAX = DAY
 """The longest time for which a key's records in one merged stream may be behind those in another stream."""
 MERGE_WINDOWS_MAX = 100
-"""With short windows, that time is only so many windows, which limits how many a key can still correct."""
+"""Limits that time to so many windows. Each window within it has to be kept for each key, since it may be corrected."""
 
 CLOCK, JUMP, SETTLED, NEXT_SETTLED, NEXT_ARRIVAL, LAST_ARRIVAL = range(6)
 GATE_ROWS: KeyRows = {b"Gk": key_after(0, counted_in(b"Gn")), b"Gn": SHARED}
@@ -81,16 +90,20 @@ class KeyGate(Gate):
     """Refuses a record once its key's clock has passed its window, and the watermark has passed it by `lateness`.
 
     A key's clock is its highest timestamp, and never goes back. One wrong timestamp far ahead would therefore make all
-    further records of the key late. So a long step forward is only remembered as a *jump*, and moves the clock once a
+    further records of the key late. So a long advance is only remembered as a *jump*, and moves the clock once a
     later record goes on from it. If the clock is at 10:00, a record of 15:00 is a jump. A next record of 15:01 moves
     the clock to 15:01, whereas one of 10:01 moves it to 10:01 and forgets the jump.
 
-    Merged streams are in no common order, so a key may be far ahead in one of them. After a merge, the gate therefore
-    goes by the *settled* clock: a time that the key's clock had reached `_merge_wait` earlier, by the broker's time.
+    A *merge* unites several streams in front of the window. Merged streams are in no common order, so a key may be far
+    ahead in one of them. After a merge, the gate therefore goes by the *settled* clock: a time that the key's clock had
+    reached `_merge_wait` earlier, by the broker's time. With windows of one minute, that wait is 100 minutes. If one
+    stream takes a key's clock to 12:00 at noon, the gate refuses none of the other stream's records for that reason
+    before 13:40.
 
-    The store has a row for each key, under `k` and the key. `n` counts these rows, and `clean_up` deletes those that
-    exceed the task's number of keys. That is safe, since forgetting a clock only lets more records in. A row has these
-    items, of which the last four exist only after a merge:
+    The store has a row for each key, under `Gk` and the key, where the `G` is the end of `prefix`. `Gn` counts these
+    rows, and `clean_up` deletes some if there are more than `keys_kept`, the most that a task may remember. That is
+    safe, since forgetting a clock only lets more records in. A row has these items, of which the last four exist only
+    after a merge:
 
     - `CLOCK`: the key's clock.
     - `JUMP`: the time of a jump that is not yet confirmed, or `NO_TIME`.
@@ -98,6 +111,14 @@ class KeyGate(Gate):
     - `NEXT_SETTLED` and `NEXT_ARRIVAL`: the clock that will be the next to settle, and the broker's time when it was
       read.
     - `LAST_ARRIVAL`: the broker's time at the key's last record.
+
+    A record that is older than its key's clock gets the lower of two limits. Take windows of ten minutes, a `lateness`
+    of five minutes, no merge and no lag. The watermark is 10:32, and the key's clock 10:14. The limit is then the lower
+    of 10:27 and 10:14. So the window that closes at 10:10 refuses a record of 10:08, and the one that closes at 10:20
+    takes a record of 10:12. A `SharedGate` would refuse both.
+
+    Args:
+        interval: the ms between the starts of two windows.
     """
 
     why = (

@@ -11,6 +11,9 @@ be 12 if each record counted.
 
 Whether another app's topic has versions of rows shows only in its records. So the reader also reports a *flaw* if they
 reach a step that cannot replace them, and whose results would so be wrong (`flaws`).
+
+The reader has one further job, since it also turns records into withdrawals: it lets a tombstone in a compacted topic
+clear its key's alarm.
 """
 
 from __future__ import annotations
@@ -131,7 +134,29 @@ class TableWriter:
 
 
 class TableReader:
-    """Prepares the records of one input partition for an aggregate or a table. Skip it unless it `is_needed`."""
+    """Prepares the records of one input partition for the steps that get them. Skip it unless it `is_needed`.
+
+    The *taker* is the first step with state that gets the input's records. The program's steps decide the flags in
+    `__init__`, and each batch's headers show what the topic holds. `convert` then does this:
+
+    - A compacted topic goes to an alarm: its tombstones become withdrawals. Nothing else is checked.
+    - A compacted topic with ordinary values goes to an aggregate: the task stops (`COMPACTED`), since the result would
+      depend on when compaction has run. A task that began before 0.26 only warns.
+    - An app's results go through a function with `State` to an aggregate: a flaw (`HIDDEN_ROWS`).
+    - A table's records go to a running aggregate that can undo a row: they become updates and withdrawals. So do all
+      records with a key if the program reads the topic as `app.table(...).rows()`.
+    - A table's records go to an aggregate that cannot undo a row, such as a window: a flaw (`NO_ROWS`).
+    - Updates from `.to()`, which a reader cannot undo, go to an aggregate such as a sum: a flaw (`PLAIN_UPDATES` or
+      `NO_ROWS`).
+    - All other records pass unchanged.
+
+    `_on_flaw` decides whether a flaw stops the task.
+
+    Args:
+        name: the input's name in this task, such as `orders/3#1`: the partition, and the input's index in the stage.
+        counts_updates: whether the task's state is so old that its aggregates have counted each update as a separate
+            record. They cannot take those back, so they go on that way, with a warning (`former_rule`).
+    """
 
     def __init__(
         self, stage: Stage, planned: StageInput, name: str, context: Context, progress: Progress, *,
@@ -140,24 +165,34 @@ class TableReader:
         self._counts_updates = counts_updates
         self._stage = stage
         self._topic = planned.topic
+        # Before 0.27, an aggregate with only `last` kept no rows, so a task that began then cannot replace any.
         self._takes_rows = can_read_rows(stage, planned, keeps_former_last=progress.began_before_0_27)
+        """Whether the taker, or the output table if there is no taker, can replace a row's earlier version."""
         self._all_rows = self._takes_rows and planned.source is not None and planned.source.is_rows
+        """Whether the program reads the topic with `.rows()`, so that even a plain value is its key's row."""
         self._name = name.encode() + b" "
-        if self._all_rows:  # these ids may reach a table's headers, and stay the same if a key changes its partition
+        # `_name` begins the ids of this input's rows. With `.rows()` they may be written to an output table, and must
+        # stay the same if a key changes its partition. So only the input's index is taken from `name`.
+        if self._all_rows:
             self._name = total_name(step_name(stage, b"%d" % parse_clock_name(name)[1]))
         self._context = context
         self._progress = progress
         taker = taker_of(stage, planned)
         self._needs_rows = self._takes_rows or (taker is not None and taker.aggregates.need_rows)
+        """Whether it matters to the steps if the records are versions of rows, even if they cannot replace them."""
         self._may_warn = self._all_rows or (taker is not None and taker.aggregates.need_rows)
         """False if the aggregates are right even when each update counts as a record, as `last` is."""
         self._counts_versions = is_compacted and is_aggregated(stage, planned)
+        """Whether an aggregate would count each version of a compacted topic's keys as a record."""
         self._hides_rows = taker is not None and hides_rows(stage, planned.target)
+        """Whether a function with `State`, whose results have no row ids, precedes an aggregate that needs those."""
         before_taker = takewhile(
             lambda step: step is not taker, (one.step for _, one in later_steps(stage, planned.target))
         )
         self._joined_table = next(filter(None, map(joined_table, before_taker)), "")
+        """The topic of a table that the records are joined with before the taker; empty if there is none."""
         self._clears_alarms = is_compacted and clears_alarm(stage, planned)
+        """Whether a tombstone in this input is meant to clear its key's alarm."""
         self.is_needed = self._needs_rows or self._counts_versions or self._hides_rows or self._clears_alarms
 
     def convert(self, records: Events) -> Events:
@@ -167,7 +202,8 @@ class TableReader:
             return _with_deletions(records, self._name)
         names = _header_names(records)
         are_results = bool(names & {TABLE_HEADER, UPDATE_HEADER})
-        # Any program may delete keys from a table, so tombstones alone prove nothing.
+        # A batch of only tombstones does not show that the topic has ordinary values. It may be an app's table, from
+        # which another program has deleted keys without the table's headers.
         if self._counts_versions and not are_results and any(origin.value for origin in records.origins):
             if not progress.may_count_versions:
                 raise failure(COMPACTED.format(topic=topic))
@@ -181,13 +217,15 @@ class TableReader:
         if are_rows and self._takes_rows and not self._counts_updates:
             if topic in progress.read_as_records and self._may_warn:
                 self._context.report_flaw(PLAIN_UPDATES.format(topic=topic))
-            if self._joined_table and not self._all_rows:  # `flaws` has seen `.rows()`
+            # With `.rows()`, the program itself shows this flaw, so `flaws` has found it before the task began.
+            if self._joined_table and not self._all_rows:
                 self._on_flaw(JOINED_ROWS.format(table=self._joined_table))
             if topic not in progress.read_as_rows:
                 progress.read_as_rows += (topic,)
             return _as_updates(records, self._name, all_rows=self._all_rows)
         pipeline = self._stage.pipeline
-        is_planned = topic in pipeline.updated_topics or topic in pipeline.tables  # `flaws` has seen the writer
+        # If this app writes the topic itself, `flaws` has checked its writer and its readers before the task began.
+        is_planned = topic in pipeline.updated_topics or topic in pipeline.tables
         may_be_corrected = ROW_HEADER in names and topic not in pipeline.written_topics
         if TABLE_HEADER in names and self._takes_rows:
             self._context.report_flaw(former_rule(self._stage))
@@ -217,7 +255,10 @@ def _header_names(records: Events) -> set[str]:
 
 
 def _with_deletions(records: Events, reader: bytes) -> Events:
-    """Returns an input's records with its tombstones as withdrawals, which pass all functions."""
+    """Returns an input's records with its tombstones as withdrawals.
+
+    The program's filters and maps are not called for a withdrawal, so they can neither drop it nor fail on it.
+    """
     if not any(origin.value is None for origin in records.origins):
         return records
     origins = [

@@ -177,7 +177,9 @@ class LagReporter:
     async def _read_others(self, own: Container[TaskId]) -> list[_Followed]:
         """Returns the other tasks' positions in the app's inputs.
 
-        A run with an end does not open a task that has finished, even if that has only just followed an erasure.
+        The last report of a run that stops at its inputs' ends needs these. Such a run does not open a task that has
+        already finished. That task may have followed an erasure without reporting it, and no worker would report it
+        later.
         """
         found: list[_Followed] = []
         for name, log in self._logs.items():

@@ -24,7 +24,10 @@ from zbroker.protocol import messages
 
 @contextlib.contextmanager
 def waiting_for_deleted(names: Collection[str]) -> Iterator[None]:
-    """Raises `Away` if one of the topics that the bridge has used before is deleted, even during the block."""
+    """Raises `NeedsRepair` if a topic that the bridge has used before is deleted, even during the block.
+
+    That is a kind of `Away`, so the bridge warns and waits for the topic.
+    """
     try:
         yield
     except UnknownTopic as error:
@@ -97,7 +100,12 @@ def describe_loss(job: BridgeRun, source: PartitionHistory, offset: int, *, is_r
 
 
 def _offset_by_epochs(job: BridgeRun, source: PartitionHistory, last: Position) -> int | None:
-    """Returns where the consumer has seen the log rewritten, unless a newer record before that contradicts it."""
+    """Returns the offset from which the consumer's leader epochs say that the log was rewritten, or None.
+
+    The offset is not trusted if the log has an earlier record that is newer than all that the sink has got. Say the
+    sink has got offsets 0 to 99, with timestamps up to 10:00, and the epochs point to offset 80. If offset 70 now has a
+    record of 10:05, the sink cannot have got it, so going on at 80 would skip it.
+    """
     offset = job.diverged_at.get((source.topic.name, source.partition))
     if offset is None or offset >= last.offset:
         return None

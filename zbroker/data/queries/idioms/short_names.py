@@ -22,6 +22,10 @@ _TYPES = {
 }  # fmt: skip
 _OPERATORS = {"OPERATOR_COALESCE": "coalesce", "ARRAY_CONSTRUCTOR": "array", "GROUPING_FUNCTION": "grouping"}
 _NOT_CALLED = {"timezone": "timezone", "row": "row", "list_value": "array"}
+"""The column's name for each function that DuckDB's parser also makes of other syntax.
+
+`t at time zone 'UTC'`, `(a, b)` and `[1, 2]` are such calls, so the word in the query's text is not their name.
+"""
 _OPERATOR_WORDS = ("", "like", "ilike", "similar", "not", "at")
 
 

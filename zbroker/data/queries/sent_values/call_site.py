@@ -1,12 +1,13 @@
 """Rewrites one function call of a query: its arguments, its lambdas, its filter, its orders and its window.
 
 This is the step of the rewriter's walk that handles a call's syntax. It rewrites the arguments and clauses, and packs
-them as a `Call`. It then asks the rules which operands the function takes: first those for PostgreSQL's idioms, and
-then those for untidy JSON. If neither applies, the call keeps its form. For `avg(v) filter (ok)` with an untidy `v`,
-the result is the mean of the numbers in `v`, with the rewritten filter.
+them as a `Call`. It then asks two modules for the call's new SQL: first `idioms.functions`, which knows PostgreSQL's
+idioms, and then `calls`, which applies the rule for untidy JSON. If neither has any, the call keeps its form. For
+`avg(v) filter (ok)` with an untidy `v`, the result is the mean of the numbers in `v`, with the rewritten filter.
 
-Some rules write an operand's SQL several times, so nested calls would grow exponentially. A long operand is therefore
-replaced by a token while the rule runs, and is then bound to that token once.
+The new SQL may have an operand several times, so nested calls would grow exponentially. A long operand is therefore
+replaced by a token while the call is rewritten, and is afterwards written only once. SQL has no local variables, so a
+lambda serves as one: `f(LONG, LONG)` becomes, in short, `list_transform([LONG], lambda x: f(x, x))[1]`.
 """
 
 from __future__ import annotations
@@ -27,13 +28,21 @@ from zbroker.data.queries.sent_values.values import UNKNOWN_TYPE, NeedsCast, Val
 from zbroker.data.queries.statement import Node, nodes_in
 
 _REPEATED_MAX = 3000
-"""An operand with longer SQL is written only once. Shorter ones are repeated, which needs no lambda."""
+"""An operand with more characters of SQL is written only once, through a lambda. A shorter one is simply repeated."""
 _SCHEMAS = ("main", "pg_catalog", "system")
 _QUANTILES = ("quantile_cont", "quantile_disc")
 
 
 class Place(Protocol):
-    """What a call needs of the `operands.Operands` around it."""
+    """Rewrites the expressions inside a call, with the names that are visible in the call's part of the query.
+
+    `operands.Operands` implements it. That class uses this module, and so cannot be imported here.
+
+    - `value` rewrites an expression, and `condition` returns the SQL of one that is used as a condition.
+    - `orders` returns the entries of `order by` that sort a value by the rule, each with its SQL. It may take several.
+    - `step` returns `value[step]`: a member of an object or a struct, or an item of a list.
+    - `within` returns the same place with a changed `Scope`, for example one that has a lambda's variables.
+    """
 
     def value(self, node: Node) -> Value: ...
 
@@ -70,24 +79,34 @@ class CallSite:
         self._syntax = rewriting.syntax
 
     def value(self, written: Node) -> Value:
-        """Returns a call, rewritten."""
+        """Returns a call, rewritten.
+
+        Each change of the user's SQL has to set `Rewriting.is_changed`, directly or through `track_change`. If nothing
+        sets it, DuckDB runs the user's own text, and the rewritten SQL is thrown away.
+        """
         node = _with_member_names(self._without_receiver(written))
         name = function_of(node)
+        # An aggregate's operands are computed for single rows, so they do not refer to the keys of `group by`.
         is_grouped = is_aggregate(node) and self._scope.groups
         site = CallSite(self._rewriting, self._scope, self._place.within(groups=None)) if is_grouped else self
+        # As in PostgreSQL, `date_trunc` and `generate_series` take a date as a time with a zone.
         args = functions.with_dates_as_instants(node, site._arguments(node), self._rewriting)
+        # These two functions mean the same as `a.b` and `a[1]`, which may read inside a field's JSON.
         is_step = name in ("struct_extract", "array_extract") and len(args) == 2
         if is_step and (args[0].type_may_vary or SENT in args[0].type):
             return self._place.step(*args)
         if node["distinct"] and node["class"] == "FUNCTION" and (listed := self._sorted_later(node, args)):
             return listed
+        # Joining texts spells each operand. In `concat`, PostgreSQL spells a boolean t or f.
         if name in calls.CONCATENATIONS and not any(one.is_list for one in args):
             args = [functions.spelt(one, written, self._rewriting) for one in args]
             if name != "||":
                 args = [functions.with_short_booleans(one, written, self._rewriting) for one in args]
+        # `round(x, 2)` of an exact number shows two decimal places as text, even if DuckDB computes it as a double.
         places = functions.places_of(name, args)
         is_long = _repeats_long_sql(name, args)
         self._rewriting.is_changed |= is_long
+        # A long `a + b + c + …` becomes one list of terms, which each further operator extends.
         if is_long and len(args) == 2 and (chain := arithmetic.continued(name, *args)):
             return chain
         args, once = self._shortened(args) if is_long else (args, {})
@@ -95,6 +114,7 @@ class CallSite:
         node = site._with_clauses(node, clauses)
 
         def render(*operands: str, name: str = "", only: str = "") -> str:
+            """Returns the call's SQL with other operands, and perhaps another name or a further filter, `only`."""
             return self._rendered(node, clauses, operands, name, only)
 
         call = Call(name, args, render, self._syntax.type_of, node["distinct"])
@@ -106,6 +126,7 @@ class CallSite:
         value = found if isinstance(found, Value) else Value(found, self._syntax.type_of)
         self._rewriting.track_change(value.sql, plain)
         self._rewriting.calls.append((written, value.sql))
+        # Bare SQL says nothing about its result, so that inherits what is known about the operands.
         if not isinstance(found, Value):
             value = value.but(
                 is_from_field=any(one.is_from_field for one in args),
@@ -141,6 +162,7 @@ class CallSite:
         if not (args[0].needs_rank or (joins and args[0].spelt != args[0].sql)):
             return None
         self._rewriting.is_changed = True
+        # `known` wraps a `Value` as a syntax node, so that the new call can be rewritten like one of the user's.
         listed = self._syntax.call_of("list", [known(args[0].sent)]) | {"distinct": True, "filter": node["filter"]}
         words = (
             "desc" if orders[0]["type"] == "DESCENDING" else "asc",
@@ -174,13 +196,18 @@ class CallSite:
         return args
 
     def _row_marker(self, relation: str) -> Value:
-        """Returns something that is null only where an outer join has found no row of a table."""
+        """Returns the operand for `count(t.*)`, which is null only where an outer join has found no row of `t`.
+
+        `x is null` is never null by itself. But it is added as a column of the table, and so is computed before the
+        join, which fills all columns of a missing row with nulls.
+        """
         tables = self._scope.tables_named([relation])
         if not tables:
             raise Unsupported(f"count({relation}.*)")
         return Value(tables[0].add_column(f"({tables[0].columns[0].value.sql} is null)", "BOOLEAN"), "BOOLEAN")
 
     def _lambda(self, node: Node, function: str, items: Value) -> Value:
+        """Rewrites a lambda over a list. Its parameters are one item, or two in a reduction, and then the index."""
         names = [one["column_names"][0] for one in own_nodes(node["lhs"]) if one.get("column_names")]
         item, place = items.item(""), Value("", "BIGINT")
         kinds = [item, item, place] if "reduce" in function else [item, place]
@@ -276,4 +303,5 @@ def _with_member_names(node: Node) -> Node:
 
 
 def _is_closed(sql: str) -> bool:
+    """Returns whether SQL is a name or a text literal, and so needs no parentheses as an operand."""
     return sql.isidentifier() or re.fullmatch(r"'(?:[^']|'')*'", sql) is not None

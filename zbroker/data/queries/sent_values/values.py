@@ -12,6 +12,12 @@ columns such as `_offset` keep DuckDB's behaviour.
 A `Value` never changes. But asking for an aspect that leaves values out, as `number()` does, is recorded in the
 `SourceField` from which the value comes. After the rewriting, these records tell which left-out values to count for the
 user, and which members of objects to check for typos.
+
+`Value.parts` has SQL for each aspect of a value. `n` is the number that the value is or spells, and `k` is its kind.
+`t` is its text, but null if that is just the spelling of `n`, whereas `text` is the spelling of any value. So 17 and
+"17" both have the `n` 17 and a null `t`, and "n/a" has a null `n` and the `t` "n/a". Two values are equal if their `n`
+and `t` are. `packed` is the struct of all three, and `present` is null only if the value is. `let(sql, body)` computes
+`sql` once, and hands it to `body` as a variable.
 """
 
 from __future__ import annotations
@@ -53,7 +59,17 @@ class NeedsCast(InvalidRequest):
 
 
 class Takes(enum.Enum):
-    """The kinds of use that leave some of a field's values out. Each has its own test and explanation in a note."""
+    """The kinds of use that leave some of a field's values out. Each has its own test and explanation in a note.
+
+    - `NUMBERS`: a calculation such as `v + 1`, which takes numbers and texts that spell one.
+    - `COMPARED_NUMBERS`: a comparison such as `v > 1`. It takes the same values, and only its note differs.
+    - `SUMMANDS`: an aggregate such as `sum(v)`, which also takes booleans.
+    - `CAST_NUMBERS`: a cast to a number, which takes whatever that cast can convert.
+    - `TEXTS`: a comparison such as `v < 'b'`, which takes no numbers.
+    - `TIMES`: a use as a time, which takes texts in ISO 8601.
+    - `LISTS`: a use of its items, which takes lists.
+    - `FACTORS`: a product with a decimal, which takes numbers of up to 19 whole digits.
+    """
 
     NUMBERS = enum.auto()
     COMPARED_NUMBERS = enum.auto()
@@ -70,13 +86,14 @@ class SourceField:
     """A topic's field or something inside it, and what one query does with it.
 
     Attributes:
-        name: the field's spelling in the query.
+        name: the field's name, in the letter case that the query uses.
         is_long: whether its column holds whole numbers that a double would round.
         path: the steps from the field to this member or item; empty for the field itself.
         takes: the query's uses that leave some of its values out.
         compared: the texts that the query compares it with. The user knows of these, so no note counts them.
         steps: the members and items that the query reads from it.
-        spellings: for fields whose names differ only in letter case, their merged column, by the preferred name.
+        spellings: fields whose names differ only in letter case, such as `temp` and `Temp`, are read as one column.
+            This has the `SourceField` of that merged column, by the name whose value is preferred.
     """
 
     topic: str
@@ -98,7 +115,7 @@ class SourceField:
         return self.steps.setdefault(step, SourceField(self.topic, self.name, (*self.path, step)))
 
     def spelt(self, name: str) -> SourceField:
-        """Returns the origin of all spellings of this field together."""
+        """Returns the origin of the column that merges this field with those whose names differ in letter case."""
         return self.spellings.setdefault(name, SourceField(self.topic, name))
 
     def family(self) -> Iterable[SourceField]:
@@ -117,15 +134,21 @@ class Value:
         constant: a literal's text.
         origin: the field whose values it has unchanged. For a list, the origin of its items.
         is_from_field: whether a field's stored type may have decided its type. A cast ends that.
-        is_field_text: whether it comes from a field's cast to text, and so may spell a NaN that was sent.
-        is_exact: whether the user has asked for decimals in it.
-        is_padded: whether it is a decimal with places that whole numbers would not have needed.
+        is_field_text: whether it comes from a field's cast to text, and so may spell a NaN that was sent. A cast back,
+            as in `v::text::double`, then has to make that NaN null, since no calculation may take it.
+        is_exact: whether the user has asked for decimals in it, as by a cast. Its product with a field is then a
+            decimal, and not a double.
+        is_padded: whether it is a decimal that has got further places in case a field has fractions, as a field's
+            product with a decimal does. `Binder` has the result's needless places removed.
         has_digits: whether it is a VARCHAR whose digits sort as numbers.
         known_kinds: its possible kinds, if its type does not tell them.
         known_parts: SQL for its parts that is shorter than taking its own SQL apart.
-        add_column: has the FROM table compute an expression of its own columns, and returns the new column's name.
+        add_column: is set if the value is a column of a table in FROM. It takes SQL and a type, adds that SQL to the
+            table as a hidden column, and returns the column's name. So `a.b` is parsed from JSON once a row, however
+            often the query uses it.
         row: the members of `(a, b)`.
-        terms: the operands of a long calculation, each with the operator before it.
+        terms: the operands of a long calculation, each with the operator before it. The next operator in `a + b + c +
+            …` extends this list instead of repeating the SQL so far (`arithmetic.continued`).
         unfiltered: the same double before NaN and infinity were made null, for `isnan` and its like.
     """
 
@@ -283,9 +306,14 @@ class Value:
         return [self.sort_number, f"({long})", f"({self.parts.t})" if self.is_sent else self.sql]
 
     def rank(self, *, is_max: bool, keeps_all: bool = False) -> str:
-        """Returns a struct whose greatest or least has in `v` the value that the rule picks.
+        """Returns its *rank*: a struct that DuckDB's own `min` or `max` compares in the rule's order.
+
+        DuckDB compares structs member by member. `f` lets numbers win over texts, `n` is the number, `l` tells apart
+        whole numbers that a double would round, and `v` is the value itself. So `max(x)` is the `v` of the greatest
+        rank. Among 9, "10" and "n/a", that is "10".
 
         Args:
+            is_max: whether the greatest rank wins, and not the least.
             keeps_all: whether a NaN and an infinity have a rank too, as sorting needs.
         """
         number, long, _ = self.sort_keys
@@ -340,7 +368,11 @@ class Value:
 
     @property
     def storable(self) -> Value:
-        """The value with a type that tells all about it, as the item of a list or a struct needs."""
+        """The value in a form that can be the item of a list or a struct.
+
+        An item keeps only its SQL type, and loses the other attributes. A VARCHAR that holds JSON, or digits that sort
+        as numbers, would become an ordinary text. So such a value gets the type `SENT`.
+        """
         return self.sent if self.has_digits or self.kinds == CONTAINERS else self
 
 
