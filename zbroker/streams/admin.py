@@ -7,6 +7,10 @@ that changes a task, such as `skip`, appends a record to the task's commit log, 
 
 The app's own user can write anything into those topics. So what is read from them is limited in size, and an app that
 cannot be read does not keep the others from being listed.
+
+A reset or a deletion removes the app's internal topics, and is refused while workers run. `reset_risks` says beforehand
+why the results might then be wrong, for example because an input has expired. It judges by each pipeline's *footprint*:
+the topics that it has read and written, and whether it has state.
 """
 
 from __future__ import annotations
@@ -133,7 +137,7 @@ def rules_of_steps(tasks: Sequence[TaskDescription]) -> Iterator[tuple[str, int]
 
 
 class _MayBeUnreadable(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A base of its own, so that the field comes behind those that subclasses take by position."""
+    """Has the field `error`. As a keyword-only field of a base class, it comes after the fields of subclasses."""
 
     error: str = ""
 
@@ -447,7 +451,10 @@ async def _add_task(scheduler: Scheduler, footprint: Footprint, log: RemoteParti
 async def _total_lag(
     scheduler: Scheduler, log: RemotePartition, places: list[InputOffset], topics: dict[str, messages.Topic]
 ) -> int:
-    """Takes a few requests for each partition that exists, whatever the places say. Adds the topics that it finds."""
+    """Returns the sum of a task's lags at its positions, and adds the topics that it looks up to `topics`.
+
+    The positions may be forged, so they must not cause more than a few requests for each partition that exists.
+    """
     if max(Counter((place.topic, place.partition) for place in places).values()) > READS_MAX:
         raise _forged(log, f"it reads one partition more than {READS_MAX} times")
     lag = 0
@@ -473,6 +480,7 @@ async def _lag(partition: RemotePartition, position: InputOffset) -> int:
     counts: list[int] = []
     try:
         await partition.scan(first, ends.offset, lambda part: counts.append(sum(row.key is not None for row in part)))
-    except InvalidApp:  # so much data are no watermarks
+    except InvalidApp:
+        # The range is too large to scan, so it cannot consist of markers, and all of it counts as lag.
         return ends.offset - first
     return sum(counts)

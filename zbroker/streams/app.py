@@ -1,4 +1,9 @@
-"""`App`: a stream processing program, and the ways to run it."""
+"""Defines `App`, the public class with which a program describes its stream processing, and runs it.
+
+The constructor checks the options, and divides them into those of tasks and those of a worker. `stream`, `table`,
+`each` and `batches` only describe pipelines, and use no network. `run` and `started` then start a `Worker` for them,
+`simulate` runs them in a test without a node, and `state` reads what the workers have committed.
+"""
 
 from __future__ import annotations
 

@@ -50,7 +50,14 @@ SINK = -1
 
 
 class Source(msgspec.Struct, frozen=True, eq=False):
-    """A topic that the application reads. Null values are skipped unless the source is `nullable`."""
+    """A topic that the application reads.
+
+    Attributes:
+        nullable: whether null values reach the steps. Otherwise they are skipped.
+        time: reads a record's event time, if the program has given `time=`. `time_field` names it in the fingerprint.
+        is_table: whether it is the table of a join, which is read before the streams.
+        broadcast: whether each task reads all partitions of that table.
+    """
 
     topic: str
     decode: Callable[[bytes], Any]
@@ -199,7 +206,10 @@ Node = Source | Step | Repartition
 
 
 class PlannedStep(msgspec.Struct):
-    """A step in a stage. Its results are input number `side` of the step with the index `target`."""
+    """A step in a stage. Its results are input number `side` of the step with the index `target`.
+
+    `feeds_window` says that a window follows, in this stage or a later one. `prefix` begins its keys in the store.
+    """
 
     step: Step
     target: int
@@ -210,6 +220,10 @@ class PlannedStep(msgspec.Struct):
 
 class StageInput(msgspec.Struct):
     """A topic that a stage reads: an application's (`source`), or the repartition topic of a `sender` stage.
+
+    Its records are input number `side` of the step with the index `target`. `description` goes into the stage's
+    fingerprint. With `from_start`, it is read from its first record whatever the app's `start` is, as a table has to
+    be.
 
     Attributes:
         window: the index of the window for partial aggregates, if steps of the program lie before it. An earlier
@@ -267,7 +281,11 @@ class Pipeline(msgspec.Struct, eq=False):
 
     @property
     def must_be_right(self) -> bool:
-        """Whether a flaw is a reason to refuse the pipeline. Alarms and functions act on events, even in doubt."""
+        """Whether a flaw is a reason to refuse the pipeline.
+
+        A pipeline with an alarm or a final function only gets a warning, since to act in doubt is better than not to
+        act. So does one that only prints.
+        """
         return not (self.is_function or self.is_temporary or any(step.is_alarm for step in self.steps))
 
     @property
@@ -387,7 +405,8 @@ class Stage(msgspec.Struct, eq=False):
 def has_updates(node: Node, topics: Collection[str] = ()) -> bool:
     """Whether records of a stream may replace earlier ones, as those of the `topics` do.
 
-    A function with state is trusted to see to that.
+    The results of a function with state do not count as updates, since that function is trusted to handle those in its
+    input.
     """
     if isinstance(node, Repartition):
         return has_updates(node.input, topics)

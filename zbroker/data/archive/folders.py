@@ -20,6 +20,14 @@ A file is added in three steps: its draft is written and flushed, its number is 
 draft is renamed. Of all bridges that continue the same file, one wins the claim, however long another was frozen.
 Whoever finds a claim without its file does the last step. So a number is only claimed when all earlier files exist.
 Afterwards a file changes only when its erased rows are removed, by the rename of another draft.
+
+For example, two bridges have both read up to file 7 of partition 0, and each writes a draft. Both try to write
+`claims/0-8`, and only the first succeeds. The other deletes its draft, and has to go on after file 8. If the winner
+dies before its rename, the next bridge finds the claim and renames the draft (`settle`).
+
+A *claim* here is such a small file. To *purge* is to remove the files of a deleted topic. An erasure's *mark* is a
+short text that stands for its id in file names. A layout is also stored in the topic's folder, as a *columns file*: a
+Parquet file without rows.
 """
 
 from __future__ import annotations

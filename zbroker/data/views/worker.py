@@ -14,6 +14,9 @@ starts after that view. Between steps, the worker sleeps until a record arrives 
 | a failure of the cache | waits with all other views until a new cache has been created |
 
 `run` returns once no view has a reason to keep the process alive.
+
+The worker also logs each view's problem once, and keeps the lasting ones in `troubles`, which another thread sends to
+the nodes as findings.
 """
 
 from __future__ import annotations
@@ -95,12 +98,15 @@ class _Job:
         every: the pause that `--every` asks for.
         worked_at: when the view's last successful time slice ended.
         idle_until: the view gets no time slice before this time.
-        busy_s: for how long the view has worked since it was last up to date; None while it is.
-        damages: how many time slices in a row have met a damaged file of the cache.
+        busy_s: for how long the view has worked since it was last up to date; None while it is. It decides the order
+            among the views that are catching up.
+        damages: how many time slices in a row have met a damaged file of the cache. The first few are no failure, since
+            the file's records are converted again.
         error: the error of the view's last time slice, if that failed.
         pause: the wait after the last failure, from which the next one grows.
         has_caught_up: whether the view has ever been up to date, or has waited for its first record.
-        is_over: whether the process may end as far as this view is concerned.
+        is_over: whether the process may end as far as this view is concerned. That is so once the view is refused or
+            replaced, is done or has failed with `--until-end`, or has given up on the cluster.
         logged: the problem that was logged last.
         is_outage_logged: whether that problem is an outage that still lasts.
     """
@@ -395,8 +401,9 @@ class Worker:
 
     def _on_success(self, job: _Job) -> None:
         view = job.view
+        # A failure of the cache may come back while the new cache is filled or tidied. So it counts as over only once
+        # the view is up to date, and the tidying is then done in this same step.
         if isinstance(job.error, CacheFailed):
-            # The failure lasts until a new cache has taken all records and its upkeep, which follows in this step.
             if not view.is_current:
                 return
             self._feeds.tidy_soon()

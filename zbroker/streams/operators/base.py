@@ -16,6 +16,9 @@ transaction back, and repeats it with new operators. That calls the application'
 cheaper ways. An event that has changed nothing can be *set aside* at once. And while the records of a slice have
 changed no state, the slice can be *cut*: the records from some place on go back into their input, for the next
 transaction. A cut also lets a worker stop in the middle of a slice of slow calls.
+
+For example, a slice has the offsets 10 to 19, and the worker is told to stop while a slow `map` is at 14. The operator
+cuts the slice there. The results of 10 to 13 go on and are committed, and 14 to 19 are left for the task's next owner.
 """
 
 from __future__ import annotations
@@ -38,7 +41,11 @@ from zbroker.streams.values import key_bytes
 
 Clock = Literal["key", "shared"]
 Rule = Literal["history", "key", "shared"]
-"""What makes a record late for a window or a join (`task.window_rules`)."""
+"""What makes a record late for a window or a join (`task.window_rules`).
+
+"history": the step no longer has the state for it. "shared": the watermark has passed it. "key": its own key's clock
+has passed it too.
+"""
 Emit = Callable[[Events], None]
 Job = Callable[[], Awaitable[None]]
 HALT_AFTER = 0.2

@@ -15,6 +15,10 @@ windows share their work through `panes`. Results of earlier steps that may be c
 
 A window's *name* is its closing time, its start and its key. So the open windows are sorted by when they are due.
 
+A key *is filling* a window if its records arrive after the window was due, as when a device uploads old readings. To
+give a result after each transaction would cause many corrections. So the window waits until that key has moved on to
+later times, or has fallen silent.
+
 ============================== ==================================================================================
 key in the store               value
 ============================== ==================================================================================
@@ -91,7 +95,13 @@ class Routed(NamedTuple):
 
 
 class TimeWindowAggregation(WindowAggregation):
-    """A closed window that gets a record opens again, and gives its whole result again."""
+    """Runs one time window with its aggregates in one task.
+
+    Args:
+        late: the topic for late records, if any.
+        changes: whether open windows give a result at each commit that changes them, as with `.changes()`.
+        stamps_start: whether a result's timestamp is its window's start, and not its end.
+    """
 
     def __init__(
         self,
@@ -104,7 +114,8 @@ class TimeWindowAggregation(WindowAggregation):
     ) -> None:
         super().__init__(aggregates, late, changes, stamps_start, plan)
         self._windows = windows
-        # For `changes`, each record would have all its windows merged from their panes.
+        # Overlapping windows share panes. With `changes` that would not pay, since each record would have all its
+        # windows merged from their panes.
         self._fills_panes = windows.overlap and not changes and all(one.splits for one in aggregates.values())
         self._filled: list[bytes] = []
         """The windows that this transaction has opened although they were due."""

@@ -135,6 +135,9 @@ class BatchSizer:
 class Processor:
     """The computing part of a task, and the `Context` of its operators.
 
+    A *clock* is the event time of one input partition or, after a `.key()`, of one sender. The task's watermark follows
+    the slowest of its clocks. A task whose inputs are silent and which holds no results says so in an *idle marker*.
+
     Attributes:
         error: why the task must stop once the last transaction is committed.
         late: describes the late records.
@@ -210,7 +213,9 @@ class Processor:
         self._limit = self._limit_max = min(RECORDS_MAX, settings.memory // MEMORY_PER_RECORD)
         """The most records, and the most windows, of one transaction."""
         self._errors: dict[Origin, Exception] = {}
+        """The events that could not be decoded or have raised in this transaction. The next attempt leaves them out."""
         self._set_aside: dict[Origin, Exception] = {}
+        """The events that the present attempt has set aside or skipped."""
         self._malformed: set[Origin] = set()
         """Those of `_set_aside` that could not be decoded, or that go to the app's own topic."""
         if progress.unretried is not None:
@@ -273,11 +278,14 @@ class Processor:
 
     def _learn(self, errors: dict[Origin, Exception]) -> None:
         """Remembers the events that have failed, for the next attempt."""
-        if errors.keys() <= self._errors.keys():  # they cannot even be set aside
+        # These events were already known to fail, so the attempt has failed while it tried to set them aside.
+        if errors.keys() <= self._errors.keys():
             origin, error = errors.popitem()
             raise self._failure(origin, error) from error
         self._attempts += 1
-        if self._attempts <= ATTEMPTS_MAX:  # later events get another chance: these may have made them fail
+        # Failed events that the attempt has not reached get another chance, since their failure may have been caused by
+        # an earlier event that is now left out.
+        if self._attempts <= ATTEMPTS_MAX:
             self._errors = {origin: error for origin, error in self._errors.items() if origin in self._set_aside}
         self._errors |= errors
 
@@ -308,6 +316,7 @@ class Processor:
             self._check_size(changes, outputs, items)
         except (SerializationError, MessageTooLarge) as error:
             culprit = record if taken else self._last_origin
+            # A single record or window cannot be divided further, so it counts as having failed.
             if taken + closed == 1 and culprit is not None:
                 raise EventsFailed({culprit: error}) from error
             if not items:
@@ -358,6 +367,7 @@ class Processor:
         return self._inputs if self.retry is None else [*self._inputs, self.retry]
 
     def _count_outcomes(self) -> None:
+        """Adds the transaction's processed and failed records to the `Outcomes`, from which the nodes make findings."""
         outcomes = self._outcomes
         raised = [origin for origin in self._set_aside if origin not in self._malformed]
         if self._set_aside:
@@ -390,8 +400,10 @@ class Processor:
             return tables
         if self.retry is not None and self.retry.is_ready:
             return [self.retry]
+        # Streams are taken in the order of time. One of them has records that are not fetched yet, and may be the
+        # oldest.
         if any(stream.is_starved and stream.planned.source for stream in self._streams):
-            return []  # its next record may be the oldest
+            return []
         return [stream for stream in self._streams if stream.is_ready]
 
     def _read(self) -> int:

@@ -129,12 +129,15 @@ class Position(msgspec.Struct, array_like=True):
         serials: in a repartition topic, the serial number and the offset of each sender's last batch.
         first: the offset at which the task began; 0 if that is not known.
         earlier: by the ids that the topic had before restores.
-        excused_below: it is no error if the task has missed tombstones below this offset. Compaction had removed them
-            before the task's first record, or `zbroker app skip` has given them up. -1: the next fetch sets it.
+        excused_below: a task stops if compaction has removed tombstones that it has not read, since it would keep
+            deleted keys. That is no error below this offset. Compaction had removed them before the task's first
+            record, or `zbroker app skip` has given them up. -1: the next fetch sets it.
         erasure: the id of the topic's last erasure that the task has applied; empty if it has stored none.
         times: the oldest and the newest timestamp of the processed records. None if an earlier version has run.
         has_deletions: whether the task has taken a tombstone of a compacted topic since it last asked for compaction.
-        compact_at: where the topic's last forced compaction ends, until the task has passed that on; else 0.
+        compact_at: an erasure may force a compaction of the input, to remove an erased key's values. This is the offset
+            at which that ends. Once the task has read so far, it has its own topics compacted too if it
+            `has_deletions`, and sets this to 0.
         last_loss: the id of the last applied erasure that concerns apps. The results may lack the erased records.
     """
 
@@ -342,19 +345,21 @@ class Progress(msgspec.Struct):
         strays: by the operator's prefix, some keys that have reached it although their hash names another task.
         late_topics, error_topics: where the program writes late and failed records, for people.
         rate: the records that the task has lately processed in a second, for people. None before version 0.5.0.
-        life: a random name that the task keeps until it is reset. Empty until a version with this field has run.
+        life: a random name that the task keeps until it is reset, by which a retry recognises the records that this
+            task has set aside. Empty until a version with this field has run.
         unmarked_failed: how many records the versions before that have set aside, without naming their task.
-        retried: by partition of a topic for errors, the offset behind the last record that was retried (`retries`).
+        retried: by partition of a topic for errors, the offset after the last record that was retried (`retries`).
         is_behind: whether windows or timers are due that did not fit into the commit.
         from_tables: how many of the processed records were those of tables.
-        joins: by the operator's prefix.
+        joins: whether each join has ever found a match, by the operator's prefix.
         capped: the watermark, but no later than the broker's time (`operators.key_clocks`).
         listened: for how many ms in all the task has found its inputs read to their ends.
         window_clocks: each window of the stage and the clock that it follows.
         unretried: the last malformed record, so that its finding outlasts a reboot.
-        window_rules: by the operator's prefix.
+        window_rules: the rule for late records that each step has followed, by the operator's prefix.
         histories: the steps that take records in any order, each with `Operator.takes_any_since`.
-        read_as_records, read_as_rows: the topics of which an aggregate has taken plain records, and rows of a table.
+        read_as_records, read_as_rows: the topics of which an aggregate has taken plain records, and rows of a table. A
+            topic in both is a flaw, since the plain records cannot be replaced (`table_rows`).
         absent: the positions in partitions that a restored input lacks. A newer backup may bring these back.
         may_count_versions: whether an aggregate may take a compacted topic's records, as in tasks from before 0.26.
         stops_at_flaws: whether the task stops if its first records show that the pipeline would give wrong results.

@@ -20,6 +20,10 @@ A running task is not reconfigured. If one of its topics changes, an erasure arr
 the task raises `TaskMigrated` and closes, and the `TaskManager` opens a new `Task` if it is still assigned.
 
 A task does no I/O: the `Host` sends its requests.
+
+Beside the main loop (`_work`), coroutines fetch the inputs, measure their silence, hold streams back until the tables
+that they join are read, and watch for changed topics and misplaced keys. A task that fails commits its error, with a
+`Skip` if there is a way past it, so that `zbroker app show` and `zbroker app skip` find both.
 """
 
 from __future__ import annotations
@@ -171,9 +175,15 @@ class Task:
         self._host, self._settings, self._starts = host, settings, starts
         self._local: LocalStore | None = None
         self._commits_outputs = settings.exactly_once or stage.has_state or stage.repartitions
+        """Whether outputs go through the commit log. Otherwise they are sent first, and a crash may repeat them."""
         self._committed, self._committed_at = b"", -inf
+        """The `_summary` of the last commit's progress, and when that commit began."""
         self._committed_offsets: dict[str, int] = {}
         self._news_at = -inf
+        """When a commit last had more to say than that the clocks have moved."""
+        # `_has_leapt`: since the last commit, one transaction has moved the watermark of a task with state by more than
+        # `SILENCE_COMMIT_INTERVAL`, which a restart should not undo. `_is_writing`: a commit, or a send of uncommitted
+        # outputs, is under way.
         self._has_leapt = self._is_writing = False
         self._deferred = Deferred(stage)
         self._is_hurried = False
@@ -337,12 +347,14 @@ class Task:
         return progress
 
     def _load_progress(self) -> None:
+        """Reads the committed progress. Raises `AppFailed` if the program does not fit the stored state."""
         self.progress = self._stored_progress()
         if added_grace(self.stage, self.progress.fingerprint) is None:
             raise failure(describe_change(self.stage, self.progress.fingerprint, self.progress.owner))
         self.progress.owner = self._host.name
 
     async def _open(self, topics: dict[str, messages.Topic], earlier: Mapping[str, messages.Topic]) -> None:
+        """Opens the inputs and the outbox at their committed positions, applies any `Skip`, and commits."""
         progress, skip = self.progress, self._log.get(SKIP, Skip)
         self._starts = carry_offsets(self._starts, topics.values())
         self._backfill = carry_offsets(self._backfill, {**earlier, **topics}.values())
@@ -350,6 +362,7 @@ class Task:
         if skip is not None and skip.kind == "input" and skip.name in restored:
             skip = None  # the restore may have brought the records back, or have given their offsets to new records
         await self._open_inputs(topics, skip)
+        # The task's very first run.
         if not progress.life:
             progress.life = self._host.new_nonce()[:6].hex()
             progress.unmarked_failed = progress.counts.failed
@@ -364,6 +377,8 @@ class Task:
             progress.skipped.append(skip.name)
         elif skip is not None and skip.kind == "sequences":
             progress.serial += 1 << 32  # beyond the lost commits, or the next stage would take new batches for repeats
+        # A commit is one batch, and always has the progress. Its largest size is reserved, and a transaction may fill
+        # the remainder.
         positions = progress.positions | progress.absent
         entries = (*progress.skipped, *progress.outputs, *positions, *progress.clocks, *self._outputs)
         reserved = PROGRESS_BYTES + 2 * len(progress.fingerprint)
@@ -483,6 +498,10 @@ class Task:
     async def _find_position(
         self, name: str, partition: RemotePartition, skip: Skip | None, starts: Offsets
     ) -> Position:
+        """Returns where an input goes on: after a skip, at its committed position, or at its start if it is new.
+
+        Raises `AppFailed` if the position belongs to a topic that was replaced, unless the app skips deleted records.
+        """
         topic, position = partition.topic, self.progress.positions.get(name)
         at = partial(
             Position, topic.name, topic.topic_id, partition.number, erasure=last_erasure_id(topic.erasures),
@@ -516,6 +535,7 @@ class Task:
     # Working ---
 
     async def _work(self, topics: Mapping[str, messages.Topic]) -> None:
+        """Computes and commits transactions until the task stops, fails or meets an erasure, and commits once more."""
         scheduler, processor, outbox = self.scheduler, self.processor, self.outbox
         deferred = self._deferred
         await self._start_reading(topics)
@@ -654,7 +674,11 @@ class Task:
         return any(source.is_filling for source in self.inputs)
 
     def _has_news(self) -> bool:
-        """Whether it is time for a commit that no result waits for."""
+        """Whether it is time for a commit that no result waits for.
+
+        Such a commit saves positions, counts or clocks. If only the clocks have moved, it waits for at least
+        `SILENCE_COMMIT_INTERVAL`, unless the watermark has leapt. So an idle app writes little.
+        """
         since = self._host.clock() - self._committed_at
         is_urgent = self.progress.finished or self._fills_table or self._is_hurried
         if since < self._settings.commit_interval and not is_urgent:
@@ -781,7 +805,11 @@ class Task:
                     processor.clock_moved, processor.idle_at[one.name] = True, asked
 
     async def _read_tables_first(self, tables: list[Input]) -> None:
-        """Holds fetched records back until the tables' ends are known. So a record sees all earlier updates."""
+        """Holds fetched records back until the tables' ends are known. So a record sees all earlier updates.
+
+        For example, a price is written to a table, and then an order to the stream. Both are fetched independently, so
+        the order may arrive first. The task then asks where the table ends, and reads it up to there before the order.
+        """
         streams = [source for source in self.inputs if source not in tables]
         fetched = [stream.fetched for stream in streams]
         while True:

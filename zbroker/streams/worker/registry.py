@@ -2,6 +2,13 @@
 
 The *registry* is a compacted topic with one entry, or *registration*, for each of the app's pipelines.
 
+The check also covers the user's rights, the input and output topics, and flaws. `register` also creates the missing
+topics of `.to_table()`, withdraws an earlier pipeline's rows from a table that is computed again, and stores where a
+backfill ends.
+
+An *outline* (`task.edits`) is a stored description of a stage's program, by which an edit is noticed even if the state
+still fits. The *writers* of a pipeline are its tasks' producer ids, by which its own rows in a table are recognised.
+
 ================================== ==========================================================================
 topic                              content
 ================================== ==========================================================================
@@ -158,7 +165,8 @@ def check_flaw(pipeline: Pipeline, entry: PipelineEntry | None, topics: Mapping[
     """
     if entry is None or entry.is_discarded:
         flaws.refuse(pipeline, topics)
-    elif is_edited(pipeline, entry.outlines) or (pipeline.flaw and entry.has_flaw is False):  # outlines lack options
+    # Outlines do not show a step's options. So a flaw that the last start did not have also counts as an edit.
+    elif is_edited(pipeline, entry.outlines) or (pipeline.flaw and entry.has_flaw is False):
         flaws.refuse(pipeline, topics, is_edited=True)
 
 
@@ -168,7 +176,11 @@ def commit_logs(app: str, entries: Iterable[PipelineEntry]) -> list[str]:
 
 
 async def retire_writers(app: str, entry: PipelineEntry, scheduler: Scheduler) -> None:
-    """Remembers the producer ids of a pipeline whose state is about to be discarded."""
+    """Remembers the producer ids of a pipeline whose state is about to be discarded.
+
+    A later pipeline may then withdraw the rows that these ids have written. If the input has lost records, the ids are
+    marked as irreplaceable, and their rows stay.
+    """
     logs = commit_logs(app, [entry])
     writers = await task_writers(logs, scheduler)
     try:
@@ -522,6 +534,8 @@ def _check_entries(
                     f"run `{command_line('app reset', app, pipeline=name)}`"
                 )
         elif _fits(host, by_name[name], entry, workers, is_untouched):
+            # The program now asks for all records, and the pipeline was registered with a later start but has done
+            # nothing yet. It begins again, so that the new `start` takes effect.
             discards = may_discard and start == "earliest" and bool(entry.starts) and is_untouched()
             if (warning := edit_warning(by_name[name], entry.outlines)) and not is_untouched():
                 host.warn(warning)

@@ -10,6 +10,14 @@ The bridge checks the records itself. If the leader refuses one all the same, th
 The sink also applies its source's erasures to the mirror. For that, an `OwnPrefix` tracks how many of each partition's
 oldest records are this source's copies. Between calls, `_deliveries` has one entry for each of the `in_flight` records,
 in order.
+
+A *gap* here is a run of source records that the mirror lacks although it has later ones. For example, the copies of 0
+to 99 are acknowledged, and the mirror's node comes back from an old disk image with only 0 to 79. If the copy of 100
+got in, its label would say that all is copied, and 80 to 99 would be missing for good. A producer's first batch can get
+in all the same. The sink sees that by the batch's offset, remembers it in `_gaps`, and copies again from 80.
+
+The sink also creates a missing mirror topic. And it leaves out a record that has *come back*: a copy of one of the
+mirror's own records, which bridges in both directions would otherwise pass around for ever (`CircleGuard`).
 """
 
 from __future__ import annotations
@@ -103,7 +111,10 @@ class TopicSink(CopySink):
         self._is_same_cluster = False
         self._misfits: CopyMisfits | None = None
         self._prepared: set[str] = set()
-        """The ids of the source topics whose sink has existed. A new sink would be in the way of its restore."""
+        """The ids of the source topics whose mirror has existed during this run.
+
+        If such a mirror is missing now, the bridge waits and does not create it, since that would block its restore.
+        """
         self._routes: dict[tuple[str, int], _Route] = {}
         self._prefixes: dict[tuple[str, int], OwnPrefix] = {}
         self._upgrade = UpgradeWatch(source)
@@ -114,7 +125,9 @@ class TopicSink(CopySink):
         self._unwritten: set[tuple[str, int]] = set()
         """The source partitions of which no copy has arrived since their position was found."""
         self._gaps: dict[tuple[str, int], int] = {}
-        """By source partition: the sink's offset from which its copies lie behind a gap."""
+        """By source partition: the sink's offset of the first copy that came after a gap. The search for the position
+        ignores the copies from there on.
+        """
         self._uncommitted_ends: dict[TopicPartition, int] = {}
         """By source partition: where its sink's log ended when the bridge began to look for its position."""
         self._check_at = inf
@@ -320,6 +333,7 @@ class TopicSink(CopySink):
         self._check_at = monotonic() + self._job.settings.timeout
 
     def _start_again(self) -> NoReturn:
+        """Replaces the producer, forgets the positions, and raises `PositionsMoved`, so that `starts` is called."""
         self._close_producer()
         self._open_producer()
         self._deliveries = []
@@ -365,7 +379,11 @@ class TopicSink(CopySink):
         return prefix
 
     def _can_extend(self, prefix: OwnPrefix, end: int) -> bool:
-        """Returns whether to read labels. If the group stored no proof, each run would read the whole mirror."""
+        """Returns whether to read further labels of the mirror, to learn how many of its records are own copies.
+
+        Before the cluster's upgrade is finished, the group cannot store the result, so each run would read the whole
+        mirror again.
+        """
         return not prefix.is_final and prefix.checked_end < end and self._upgrade.is_finished()
 
     def _extend(self, prefix: OwnPrefix, sink: PartitionHistory) -> None:
@@ -442,7 +460,8 @@ class TopicSink(CopySink):
             self._copied[self._routes[tp].source_id, tp[1]] = records[end - 1].offset + 1
             if not has_gap:
                 self._gaps.pop(tp, None)
-            # A producer's first batch has no predecessor that the log could miss.
+            # The leader notices lost records by a producer's sequence numbers, but not at its first batch. That shows
+            # only here, by an offset below the sink's known end.
             if (offset := copies[0].result().offset) < self._ends[tp]:
                 self._job.warn(
                     f"the sink {self._routes[tp].sink.name}/{tp[1]} has lost its records from offset {offset} on; "

@@ -15,6 +15,13 @@ These always hold:
 - The bridge never commits an offset beyond a record that waits in the backlog or in the `Replay`.
 - An unplaced partition is paused, and its position is not committed. Only a closing bridge commits its earlier offset
   again, to tell the group why an erasure was not followed.
+
+The reader hands two jobs to helpers, of which a bridge has one. For a sink that keeps a copy, such as a table or a
+mirror, `Following` applies the source's erasures to that copy. For any other sink, `DeliveredPositions` remembers what
+was delivered, and places the partitions.
+
+The functions before `TopicReader` are shared with other parts of the bridges. They join the group while a sink is away,
+and report deleted or unreadable records.
 """
 
 from __future__ import annotations
@@ -183,17 +190,25 @@ class TopicReader:
         self._catch_up_at = 0.0
         self._paused = False
         self._stalled_since: float | None = None
+        """Since when the sink has had records to take and has finished none; None while it keeps up."""
         self._unplaced: set[TopicPartition] = set()
         """Paused until the sink has said where they go on."""
         self._placed: set[TopicPartition] = set()
         """The partitions whose start the sink has chosen."""
         self._unverified: set[TopicPartition] = set()
-        """Partitions whose leader may have come back from an old disk image, with the same leader epochs."""
+        """The partitions that the bridge had when a connection was lost. Each is placed again at its next records.
+
+        Its leader may have come back from an old disk image with the same leader epochs, which the consumer cannot see.
+        """
         self._disconnects = 0
         self._erasures = ErasureWatch()
         self._committed: dict[TopicPartition, tuple[int, Followed | None]] = {}
         self._uncommitted: set[TopicPartition] = set()
-        """New partitions. Without a commit, `latest` would mean a later record to the next bridge."""
+        """Newly assigned partitions, whose positions are committed as soon as they are known.
+
+        Otherwise a bridge with `--from latest` that dies early would begin at a later end, and skip the records
+        between.
+        """
         self._commit_at = 0.0
         self._check_source, self._check_at = check_source, inf
         member: dict[str, Any] = {}
@@ -205,7 +220,8 @@ class TopicReader:
                 "on_lost": self._on_lost,
             }
         self._closing = False
-        # A sink's stored position must not pass the later records, which the next run has to deliver.
+        # With `--until`, a partition may have records that are too new before others that are not. A sink's stored
+        # position must not pass those too new records, since the next run has to deliver them.
         open_consumer = ResumableConsumer if sink.keeps_positions else RelayingConsumer
         self._consumer = open_consumer(
             settings.servers,
@@ -364,7 +380,8 @@ class TopicReader:
         if self._disconnects != (lost := disconnects(self._consumer)):
             self._disconnects = lost
             self._unverified = set(self._consumer.assignment())
-        # Not before their next records: a seek drops the epoch by which the consumer would raise `Diverged`.
+        # A partition is placed again only once it has delivered records. Placing it earlier would seek, and a seek
+        # drops the leader epoch by which the consumer would notice a rewritten log and raise `Diverged`.
         if self._unverified and (doubted := self._unverified & _partitions_of(records)):
             self._place_again(sorted(doubted))
 

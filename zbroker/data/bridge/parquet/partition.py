@@ -8,6 +8,10 @@ reported as lost.
 A *generation* is a series of files whose offsets belong to one history of the partition. A new one begins when offsets
 are used again, as after a restore. In a view's archive, a row is *void* if an erasure of the view's input has deleted
 it from the view.
+
+The sink calls `write_file` whenever `is_due` says that a file is due. In between, it calls `erase` for a short while at
+a time. For example, the last file ends at offset 500, and the log has 520 to 900. Then 500 to 519 are reported as lost,
+and the next file has 520 to 899, or fewer if it reaches its size limit.
 """
 
 from __future__ import annotations
@@ -86,7 +90,8 @@ class NextFile:
 
     Attributes:
         offset: where reading begins.
-        first: the first offset that the file covers.
+        first: the first offset that the file covers, by its name. It is higher than `offset` if the last file's name
+            already covers the offsets in between.
     """
 
     history: PartitionHistory
@@ -141,6 +146,7 @@ class PartitionArchiver:
         self._grown = 0
         """Bytes that the log has got since the last file, as far as looks have shown."""
         self._erasing: Iterator[str] | None = None
+        """The search for erased rows that `erase` continues at each call; None between searches."""
         self._erased_for: object = None
         """The topic's erasures and the archive's end, when erased rows were last looked for."""
         self._erases_again_at = math.inf
@@ -152,7 +158,9 @@ class PartitionArchiver:
         """The records below this offset are due, since a view's void rows can go only once they are in the files."""
         self._warnings: set[str] = set()
         self._verifying_job = BridgeRun(job.settings, job.say, self._warn_once)
-        """Each verification would repeat the warning about a log that has lost records."""
+        """A job that logs each warning only once. The archive's end is checked against the log before each file, which
+        would otherwise repeat the warning about a log that has lost records.
+        """
 
     def is_due(self, topic_id: str, part: PartitionDescription, limits: Limits) -> bool:
         """Returns whether the next file is to be written now."""

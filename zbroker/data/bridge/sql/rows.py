@@ -1,7 +1,15 @@
-"""How records become the rows of a table: which column a field has, and which values a column takes. Pure.
+"""Converts records to the rows of an SQL table: finds each field's column, and checks that its value fits. Pure.
 
 The bridge never rounds or cuts a value to make it fit, and what the database will round gets a warning. In a table that
 a bridge has created, a value that does not fit goes to the column `_misfits`. In any other table, it raises `Misfit`.
+
+For example, the column `celsius` holds numbers, and a record is `{"celsius": "n/a", "door": true}`. In the bridge's own
+table, the row has no `celsius`, has `{"celsius":"n/a"}` in `_misfits`, and asks for a new boolean column `door`
+(`Row.new_columns`). In a table that its owner has designed, the whole record is refused, and goes to the topic for
+errors.
+
+A field without a column gets one whose type comes from the topic's schema, or else from its first value. The bridge's
+*own columns*, such as `_key` and `_offset`, say from which record a row has come.
 """
 
 from __future__ import annotations
@@ -116,10 +124,16 @@ class Rules:
 
 
 class Row(NamedTuple):
-    """A record's values by column, the columns that the table lacks for it, and for `--upsert` those of its nulls.
+    """A record as a row of the table.
 
-    With a `misfit`, it is the withdrawal that stands in for a view's row, which does not fit for that reason.
-    `set_aside` says why the first of its fields in `MISFITS` is there. A new column may be a key's column as text.
+    Attributes:
+        values: by column.
+        new_columns: the columns that the table needs first. One that exists already has to become text, because a value
+            of `--upsert` does not fit it.
+        null_columns: the existing columns whose fields are null in the record. It is filled only for a row that may
+            update another: with `--upsert`, or with a row id.
+        misfit: why a view's row does not fit. This row is then the withdrawal that is written in its place.
+        set_aside: why the first of its fields in `MISFITS` is there.
     """
 
     record: Record
@@ -304,7 +318,9 @@ class Columns:
     def _takes(self, record: Record, field: str) -> bool:
         """Returns whether a record makes a row although a field does not fit.
 
-        A value that lacks its schema does not: from the topic for errors, it can be retried once it can be decoded.
+        That needs a table in which the bridge may use `MISFITS`. A value that cannot be decoded, such as Protobuf
+        without its schema, makes no row even then. It goes to the topic for errors, from which it can be retried once
+        it can be decoded.
         """
         if not self._keeps_misfits or field != VALUE:
             return self._keeps_misfits

@@ -1,4 +1,4 @@
-"""The sink `sql:`: each record becomes one row, or goes to the topic for errors. `rows` decides what fits.
+"""Writes records into a table of an SQL database, each as one row. This is the sink `sql:`.
 
 Rows and positions are written in one transaction. The database does not say which of a transaction's rows it refuses.
 So after a refusal, transactions begin again with one row, double while they succeed and halve when they fail. A record
@@ -8,6 +8,15 @@ A record that needs a new column has a transaction to itself. So the table is lo
 refused leaves no columns behind. `zbroker.data.bridge.sql.shares` limits what one key adds.
 
 A view's row that does not fit stays in its own topic instead; see `zbroker.data.bridge.sql.left_out`.
+
+A record that does not fit goes to the topic for errors, and `rows` decides what fits. For example, the database refuses
+100 rows because of the sixth. The next transactions have row 1, rows 2 to 3, and rows 4 to 7, which fails. Then 4 to 5
+succeed, and the attempts narrow again until row 6 fails alone.
+
+`SqlSink` also keeps the order among the helpers that update and delete rows. `RowVersions` and `Removals` let a result
+replace or remove its earlier versions, and `ErasedRows` deletes the rows of erased records. `PositionsMoved` has the
+reader ask `starts` again, because the stored positions are not the ones that this bridge knew. Positions are *void* if
+their table no longer exists, so that a new table is filled.
 """
 
 from __future__ import annotations
@@ -126,6 +135,7 @@ class SqlSink(CopySink):
         self._job = job
         self._admin = admin
         self._key = job.settings.upsert_key
+        """The fields of `--upsert` that identify a row; empty without that option."""
         self._database = Database(job)
         self.write_interval_s = SQLITE_WRITE_INTERVAL_S if self._database.dialect.name == "sqlite" else 0.0
         self._table = Table(job.settings.table, self._database.dialect, Ages(admin))
@@ -155,10 +165,12 @@ class SqlSink(CopySink):
         """None if the database has to be asked."""
         self._read_at = -inf
         self._change_at = -inf
+        """The earliest time for the next attempt to change the table; see `CHANGE_PAUSE_S`."""
         self._compare_at = monotonic() + COLUMNS_KEPT_S
         self._limit: int | None = None
         """The most rows in a transaction, from a refusal to the end of the backlog."""
         self._refused: dict[TopicPartitionOffset, str] = {}
+        """The records that the next attempt has to treat as misfits, with the reasons. Most were refused alone."""
         self._last_schemas: dict[str, TopicSchema | None] = {}
         self._schema_of = cache(self._find_schema)
         self._declared_in = lru_cache(maxsize=64)(schema_fields)
@@ -249,6 +261,11 @@ class SqlSink(CopySink):
             raise
 
     def _write(self, records: Sequence[Record], *, is_repeated: bool) -> int:
+        """Writes some of the first records in one transaction, and returns how many. 0 asks for another attempt.
+
+        Args:
+            is_repeated: whether these are left-out rows of a view that are tried again, so that no position moves.
+        """
         if self._errors is not None and not self._errors.wait(TICK_S):
             return 0
         self._earlier.learn(records)
@@ -556,6 +573,7 @@ class SqlSink(CopySink):
         return bool(batch.added) or (self._limit is not None and len(batch.rows) == 1)
 
     def _narrow(self, batch: Batch, reason: str) -> None:
+        """Makes the next transaction smaller after a refusal, and marks the row as refused if it was alone on trial."""
         if self._is_on_trial(batch):
             self._refused[place_of(batch.rows[0].record)] = reason
             if batch.has_left_out:

@@ -1,9 +1,17 @@
-"""The table of the sink `sql:`: finds it, creates and widens it, and writes rows.
+"""Finds, creates and widens the table of the sink `sql:`, and inserts, updates and deletes its rows.
 
 Columns such as `_partition` and `_offset` show from which record a stored row has come. An upsert uses them to find the
 row's `Age`, so that an older record from another partition does not replace a newer row.
 
 The statements are written here, since SQLAlchemy's compiler looks for its placeholders even in the names of columns.
+
+An `Age` describes the stored row, as seen from the new record. Within one partition, records come in order, so the
+stored row is `OLDER` and is replaced. If the key has moved to another partition, the timestamps decide: a stored row of
+10:05 is `NEWER` than a record of 09:00, and stays. If they do not decide, the age is `UNKNOWN`, and the row is replaced
+unless `Ages` knows better.
+
+A result of an app or a view has a row id, by which a later version replaces it. The id is stored in the column `ROW`,
+or in the *list of versions*, the bridge's own table `VERSIONS_NAME`. A row is *unlisted* if it has an id in neither.
 """
 
 from __future__ import annotations
@@ -40,10 +48,15 @@ TYPES: dict[Kind, sa.types.TypeEngine[Any]] = {
     "time": sa.DateTime(timezone=True),
 }
 FILLED_NAME = "zbroker_columns"
+"""The bridge's own table with the columns that it has filled, which an update resets if its record lacks them."""
 ADDED_NAME = "zbroker_added_columns"
+"""The bridge's own table that says which record key has added which column; see `shares`."""
 VERSIONS_NAME = "zbroker_row_versions"
 TIME_INDEX = "zbroker_times"
-"""Begins the name of a new table's index, and so marks a table that may get `ROW`. Up to 0.9.5, it lacked the `s`."""
+"""Begins the name of the time index of a table that a bridge creates, by which such a table is recognised.
+
+Up to 0.9.5 the name lacked the `s`. So the full name also marks a table that may get the column `ROW`.
+"""
 KEYS_AT_ONCE = 100
 """The keys in one statement. More would save round trips, but databases limit a statement's parameters and depth."""
 COPY_ROWS_MIN = 50
