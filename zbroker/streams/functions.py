@@ -182,8 +182,8 @@ class Function:
     def read_field(self, events: Events) -> list[Any] | None:
         """Returns the function's result for each event without calling it, which is faster.
 
-        That works if the function only reads one field (`FIELD`), and all values have the same type and that field.
-        Otherwise it returns None, and the caller calls the function for each event.
+        That works if the function only reads one top-level field (`FIELD`), and all values have the same type and that
+        field. Otherwise it returns None, and the caller calls the function for each event.
         """
         if self._field is None or "." in self._field or len(kinds := set(map(type, events.values))) != 1:
             return None

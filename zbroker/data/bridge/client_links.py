@@ -33,8 +33,8 @@ def disconnects(client: BaseClient) -> int:
 def read_positions(consumer: Consumer) -> dict[TopicPartition, int]:
     """Returns how far a consumer has read each partition.
 
-    `Consumer.position` does not tell that. Once a consumer with `until` has ended, it returns the offset of the first
-    record that was too new for it, where a later consumer has to start, even if it has read further.
+    `Consumer.position` does not tell that. Once a consumer with `until` has ended, it returns at most the offset of the
+    first record that was too new for it, where a later consumer has to start, even if it has read further.
     """
     return consumer._collector.positions()
 

@@ -9,7 +9,7 @@ A record that a table or a topic refuses is set aside in one of three topics for
 
 - the topic that the user has chosen with `--errors-to`;
 - without that option, an SQL bridge's *own topic*, which is named after its group. Once that is in use, it also becomes
-  the job's `settings.errors_to`;
+  the job's `settings.errors_to`. With `--until-end` or `--until`, the bridge stops at such a record instead;
 - the *refused topic* of a sink topic, which is named after that topic.
 
 `retry_bridge` is `zbroker bridge --retry`. It delivers the records of these topics once more, and ends.

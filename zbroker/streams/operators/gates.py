@@ -68,12 +68,12 @@ class SharedGate(Gate):
 
 
 STEP_MAX = HOUR
-"""A timestamp that is more than this ahead of its key's clock is always a jump; see `KeyGate`."""
+"""A timestamp that is more than this ahead of its key's clock is a jump, unless it confirms one; see `KeyGate`."""
 STEP_MIN = 5 * 60 * SECOND
 """A timestamp that is at most this far ahead of its key's clock is never a jump.
 
-Between this and `STEP_MAX`, it is a jump if it is ahead by more than half the time between two windows' starts. The
-shorter the windows, the smaller is the error that closes one too early.
+Between this and `STEP_MAX`, it is a jump if it is ahead by more than half the time between two windows' starts, and is
+not `ON_TIME`. The shorter the windows, the smaller is the error that closes one too early.
 """
 ON_TIME = 10 * SECOND
 """A timestamp so close to its record's arrival is right, and makes a jump only beyond `STEP_MAX`."""

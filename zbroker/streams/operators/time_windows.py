@@ -17,7 +17,7 @@ A window's *name* is its closing time, its start and its key. So the open window
 
 A key *is filling* a window if its records arrive after the window was due, as when a device uploads old readings. To
 give a result after each transaction would cause many corrections. So the window waits until that key has moved on to
-later times, or has fallen silent.
+later times, or has fallen silent. It does not wait with `.changes()`, or if its rule for late records is "shared".
 
 ============================== ==================================================================================
 key in the store               value

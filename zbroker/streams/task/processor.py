@@ -136,7 +136,7 @@ class Processor:
     """The computing part of a task, and the `Context` of its operators.
 
     A *clock* is the event time of one input partition or, after a `.key()`, of one sender. The task's watermark follows
-    the slowest of its clocks. A task whose inputs are silent and which holds no results says so in an *idle marker*.
+    the slowest of its clocks. A sender whose inputs are silent and which holds no results says so in an *idle marker*.
 
     Attributes:
         error: why the task must stop once the last transaction is committed.
@@ -400,8 +400,8 @@ class Processor:
             return tables
         if self.retry is not None and self.retry.is_ready:
             return [self.retry]
-        # Streams are taken in the order of time. One of them has records that are not fetched yet, and may be the
-        # oldest.
+        # Streams are taken in the order of time. If one of them may have records that are not fetched yet, all wait,
+        # since those records may be the oldest.
         if any(stream.is_starved and stream.planned.source for stream in self._streams):
             return []
         return [stream for stream in self._streams if stream.is_ready]

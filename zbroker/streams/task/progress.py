@@ -358,8 +358,8 @@ class Progress(msgspec.Struct):
         unretried: the last malformed record, so that its finding outlasts a reboot.
         window_rules: the rule for late records that each step has followed, by the operator's prefix.
         histories: the steps that take records in any order, each with `Operator.takes_any_since`.
-        read_as_records, read_as_rows: the topics of which an aggregate has taken plain records, and rows of a table. A
-            topic in both is a flaw, since the plain records cannot be replaced (`table_rows`).
+        read_as_records, read_as_rows: the topics of which an aggregate has taken plain records, and rows of a table.
+            Rows that follow plain records are a flaw for a sum, say, since they cannot replace those (`table_rows`).
         absent: the positions in partitions that a restored input lacks. A newer backup may bring these back.
         may_count_versions: whether an aggregate may take a compacted topic's records, as in tasks from before 0.26.
         stops_at_flaws: whether the task stops if its first records show that the pipeline would give wrong results.

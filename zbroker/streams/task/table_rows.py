@@ -136,7 +136,7 @@ class TableWriter:
 class TableReader:
     """Prepares the records of one input partition for the steps that get them. Skip it unless it `is_needed`.
 
-    The *taker* is the first step with state that gets the input's records. The program's steps decide the flags in
+    The *taker* is the first step whose state changes with the input's records. The program's steps decide the flags in
     `__init__`, and each batch's headers show what the topic holds. `convert` then does this:
 
     - A compacted topic goes to an alarm: its tombstones become withdrawals. Nothing else is checked.
@@ -144,13 +144,15 @@ class TableReader:
       depend on when compaction has run. A task that began before 0.26 only warns.
     - An app's results go through a function with `State` to an aggregate: a flaw (`HIDDEN_ROWS`).
     - A table's records go to a running aggregate that can undo a row: they become updates and withdrawals. So do all
-      records with a key if the program reads the topic as `app.table(...).rows()`.
+      records with a key if the program reads the topic as `app.table(...).rows()`. A join with a table on their way is
+      a flaw (`JOINED_ROWS`).
     - A table's records go to an aggregate that cannot undo a row, such as a window: a flaw (`NO_ROWS`).
     - Updates from `.to()`, which a reader cannot undo, go to an aggregate such as a sum: a flaw (`PLAIN_UPDATES` or
       `NO_ROWS`).
     - All other records pass unchanged.
 
-    `_on_flaw` decides whether a flaw stops the task.
+    `_on_flaw` decides whether a flaw stops the task. The last two flaws are left to `flaws` if this app writes the
+    table or the updates itself.
 
     Args:
         name: the input's name in this task, such as `orders/3#1`: the partition, and the input's index in the stage.
@@ -165,9 +167,10 @@ class TableReader:
         self._counts_updates = counts_updates
         self._stage = stage
         self._topic = planned.topic
-        # Before 0.27, an aggregate with only `last` kept no rows, so a task that began then cannot replace any.
+        # Before 0.27, an aggregate with only `last` kept no rows, unless the program had `.rows()`. A task that began
+        # then goes on that way.
         self._takes_rows = can_read_rows(stage, planned, keeps_former_last=progress.began_before_0_27)
-        """Whether the taker, or the output table if there is no taker, can replace a row's earlier version."""
+        """Whether the taker can replace a row's earlier version. Without a taker: whether `.rows()` goes to a table."""
         self._all_rows = self._takes_rows and planned.source is not None and planned.source.is_rows
         """Whether the program reads the topic with `.rows()`, so that even a plain value is its key's row."""
         self._name = name.encode() + b" "
@@ -224,7 +227,7 @@ class TableReader:
                 progress.read_as_rows += (topic,)
             return _as_updates(records, self._name, all_rows=self._all_rows)
         pipeline = self._stage.pipeline
-        # If this app writes the topic itself, `flaws` has checked its writer and its readers before the task began.
+        # If this app itself writes these rows or updates, `flaws` has checked writer and readers before the task began.
         is_planned = topic in pipeline.updated_topics or topic in pipeline.tables
         may_be_corrected = ROW_HEADER in names and topic not in pipeline.written_topics
         if TABLE_HEADER in names and self._takes_rows:

@@ -362,7 +362,7 @@ class Task:
         if skip is not None and skip.kind == "input" and skip.name in restored:
             skip = None  # the restore may have brought the records back, or have given their offsets to new records
         await self._open_inputs(topics, skip)
-        # The task's very first run.
+        # The task's first run, or its first with a version that stores `life`.
         if not progress.life:
             progress.life = self._host.new_nonce()[:6].hex()
             progress.unmarked_failed = progress.counts.failed
@@ -677,7 +677,8 @@ class Task:
         """Whether it is time for a commit that no result waits for.
 
         Such a commit saves positions, counts or clocks. If only the clocks have moved, it waits for at least
-        `SILENCE_COMMIT_INTERVAL`, unless the watermark has leapt. So an idle app writes little.
+        `SILENCE_COMMIT_INTERVAL`, and is made only if results wait for them. So an idle app writes little. A watermark
+        that has leapt, and a `Progress.rate` that is not yet 0, are saved after `commit_interval`.
         """
         since = self._host.clock() - self._committed_at
         is_urgent = self.progress.finished or self._fills_table or self._is_hurried

@@ -10,7 +10,7 @@ are used again, as after a restore. In a view's archive, a row is *void* if an e
 it from the view.
 
 The sink calls `write_file` whenever `is_due` says that a file is due. In between, it calls `erase` for a short while at
-a time. For example, the last file ends at offset 500, and the log has 520 to 900. Then 500 to 519 are reported as lost,
+a time. For example, the files have offsets up to 499, and the log has 520 to 899. Then 500 to 519 are reported as lost,
 and the next file has 520 to 899, or fewer if it reaches its size limit.
 """
 

@@ -86,7 +86,7 @@ class SourceField:
     """A topic's field or something inside it, and what one query does with it.
 
     Attributes:
-        name: the field's name, in the letter case that the query uses.
+        name: the name of the column under which queries see the field.
         is_long: whether its column holds whole numbers that a double would round.
         path: the steps from the field to this member or item; empty for the field itself.
         takes: the query's uses that leave some of its values out.
@@ -143,9 +143,9 @@ class Value:
         has_digits: whether it is a VARCHAR whose digits sort as numbers.
         known_kinds: its possible kinds, if its type does not tell them.
         known_parts: SQL for its parts that is shorter than taking its own SQL apart.
-        add_column: is set if the value is a column of a table in FROM. It takes SQL and a type, adds that SQL to the
-            table as a hidden column, and returns the column's name. So `a.b` is parsed from JSON once a row, however
-            often the query uses it.
+        add_column: is set for a column of a table in FROM, and for some values that are computed from such columns. It
+            takes SQL and a type, adds that SQL to the table as a hidden column, and returns the column's name. So `a.b`
+            is parsed from JSON once a row, however often the query uses it.
         row: the members of `(a, b)`.
         terms: the operands of a long calculation, each with the operator before it. The next operator in `a + b + c +
             …` extends this list instead of repeating the SQL so far (`arithmetic.continued`).
@@ -370,8 +370,8 @@ class Value:
     def storable(self) -> Value:
         """The value in a form that can be the item of a list or a struct.
 
-        An item keeps only its SQL type, and loses the other attributes. A VARCHAR that holds JSON, or digits that sort
-        as numbers, would become an ordinary text. So such a value gets the type `SENT`.
+        An item keeps its SQL type, but loses `known_kinds` and `has_digits`. A VARCHAR that holds JSON, or digits that
+        sort as numbers, would become an ordinary text. So such a value gets the type `SENT`.
         """
         return self.sent if self.has_digits or self.kinds == CONTAINERS else self
 
