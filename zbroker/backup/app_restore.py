@@ -260,7 +260,10 @@ class AppRestore:
     def _commit_log(
         self, copy: SavedPartition, task: _Task | None, ids: Mapping[str, str], table_id: str
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the keys and values of a task's new commit log, without its producer and delivered results."""
+        """Yields the keys and values of a task's new commit log.
+
+        Delivered results are left out, and the task's producer id is marked as a former one.
+        """
         queued = {one.key for output in task.progress.outputs.values() for one in output.queue} if task else set()
         table_ids: dict[str, str] = {}
         for _, key, value in saved_records(self._folder, copy):

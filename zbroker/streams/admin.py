@@ -3,7 +3,8 @@
 It needs neither an app's program nor a connection to its workers, since all that it has to know is in the cluster. An
 app's *registry*, an internal topic, lists its pipelines and their stages. Each task's commit log has the task's
 *progress*: its input positions, its counters and its last error. The app's consumer group shows the workers. A command
-that changes a task, such as `skip`, appends a record to the task's commit log, where the task finds it.
+that changes a task, such as `skip`, appends a record to the task's commit log, where the task finds it. The lag
+comes from the ends of the input topics. Only `retry` needs running workers, since they process the records.
 
 The app's own user can write anything into those topics. So what is read from them is limited in size, and an app that
 cannot be read does not keep the others from being listed.

@@ -30,8 +30,9 @@ PARTIALS_MAX = 25_000
 class Combine(Operator):
     """Collects the fields of a transaction's records, and aggregates each key's at once in `advance`. Has no state.
 
-    Records that are late for any window, and fields that an aggregate might refuse, pass as they are. The key's task
-    then judges each of them.
+    Records that are late for any window pass as they are. So do all records of a call to `process` if one has no key,
+    or has a field that might not be added or encoded, such as a `Decimal` or an array. The key's task then judges each
+    of them. A text in a sum is no such field: `Aggregates.columns` has already made it a number or None.
     """
 
     def __init__(

@@ -1,8 +1,9 @@
 """Stores MQTT messages as records: chooses each message's partition, and keeps a writer and a reader for each.
 
-The routes choose the topic, and the hash of the MQTT topic chooses the partition. A message that does not fit its
-topic's schema is *set aside* in a topic for refused messages, and is acknowledged all the same. If a message is refused
-for another reason, or cannot be set aside, its write ends with an error.
+The routes choose the topic, and the hash of the MQTT topic chooses the partition. In every version of MQTT, a
+message that does not fit its topic's schema is acknowledged all the same. Nothing acknowledged may be lost, so it is
+*set aside* in a topic for refused messages. If a message is refused for another reason, or cannot be set aside, its
+write ends with an error.
 
 `size` counts each message from `append` until its write has ended, so that callers can stop reading from clients.
 
