@@ -85,8 +85,8 @@ def tens(margin=0, *timestamps):
     return schedule
 
 
-def raise_floor(schedule, floor):
-    schedule.follow(decide(schedule.finality.grid, [], FinalRows(), DAY, floor))
+def lose_records(schedule, complete_from):
+    schedule.follow(decide(schedule.finality.grid, [], FinalRows(), DAY, complete_from))
 
 
 def starts(periods):
@@ -103,10 +103,10 @@ def test_a_record_touches_its_period_and_those_whose_margin_has_it(time, due):
     assert sorted(starts(schedule.due)) == due
 
 
-@pytest.mark.parametrize(("floor", "open_from"), [(EARLIEST, EARLIEST), (8, 10), (9, 20), (18, 20)])
-def test_a_period_is_final_once_its_margin_has_lost_a_record(floor, open_from):
+@pytest.mark.parametrize(("complete_from", "open_from"), [(EARLIEST, EARLIEST), (8, 10), (9, 20), (18, 20)])
+def test_a_period_is_final_once_its_margin_has_lost_a_record(complete_from, open_from):
     schedule = tens(2, 5, 15, 25)
-    raise_floor(schedule, floor)
+    lose_records(schedule, complete_from)
     schedule.touch(15, 15)
     schedule.touch_all()
     assert schedule.finality.open_from == open_from
@@ -136,7 +136,7 @@ def test_a_failed_period_waits_while_the_others_go_on_and_ends_with_its_records(
     schedule.fail(Period(0, 10), error, duration=60, now=100)
     assert (starts(schedule.ready(15, ALWAYS, 699)), schedule.error, schedule.retry_at) == ([10], error, 700)
     assert starts(schedule.ready(15, ALWAYS, 700)) == [10, 0]
-    raise_floor(schedule, 1)
+    lose_records(schedule, 1)
     assert schedule.error is None
 
 

@@ -94,7 +94,7 @@ class History:
     """Changes the input, and knows what the views have to show.
 
     Attributes:
-        floor: all records from this time on are still there.
+        complete_from: all records from this time on are still there.
         shown: by view, the rows that it had after the last turn.
         live_kept: how many records of the present day the topic still has.
     """
@@ -105,7 +105,7 @@ class History:
         self.sent = sent
         self.worker = worker
         self.clock = 0
-        self.floor = 0
+        self.complete_from = 0
         self.shown = dict.fromkeys(VIEWS, ())
         self.final_rows = 0
         self.live_kept = 0
@@ -224,12 +224,12 @@ class History:
             turns = self._ends[-3:]
             ends = {number: self.dice.choice(turns)[topic][number] for number in turns[0][topic]}
             gone = self.sent.expire(topic, ends, forget=topic == "journal")
-        self.floor = max([self.floor, *(row["_timestamp"] + 1 for row in gone)])
+        self.complete_from = max([self.complete_from, *(row["_timestamp"] + 1 for row in gone)])
 
     def is_final(self, view, row):
         options = VIEWS[view]
         margin = MARGIN_HOURS * HOUR if "margin" in options else 0
-        return "each" in options and period_start(row, options["each"]) - margin < self.floor
+        return "each" in options and period_start(row, options["each"]) - margin < self.complete_from
 
     def check(self):
         with self.sent.database() as database:

@@ -86,28 +86,28 @@ class Model:
     Attributes:
         rows: by key and day, as of the last run.
         counted: the records of each row that the present input has given.
-        floors: by origin, the highest floor that the view has been told.
+        complete_from: by origin, the highest such time that the view has been given.
         closed: the days that were over when the view found that they had lost a counted record.
     """
 
     def __init__(self, margin):
         self.margin = margin
-        self.rows, self.counted, self.floors, self.closed = {}, {}, {}, set()
+        self.rows, self.counted, self.complete_from, self.closed = {}, {}, {}, set()
         self.early = []
         self.origin = None
         self.erasures = []
         self.checked = set()
         """The kinds of expectations that have been put to the test."""
 
-    def note_floor(self, origin, floor):
-        if origin in self.floors or origin == self.origin:
-            self.floors[origin] = max(self.floors.get(origin, -FOREVER), floor)
+    def on_loss(self, origin, complete_from):
+        if origin in self.complete_from or origin == self.origin:
+            self.complete_from[origin] = max(self.complete_from.get(origin, -FOREVER), complete_from)
 
-    def check(self, found, past, floor, now, factor):
+    def check(self, found, past, complete_from, now, factor):
         """Raises `AssertionError` unless a run may have given these rows, and takes them as the view's."""
         if past.origin != self.origin:
             self.origin, self.counted, self.closed = past.origin, {}, set()
-        self.note_floor(past.origin, floor)
+        self.on_loss(past.origin, complete_from)
         self._delete_covered(past, found)
         present = past.unerased(past.kept)
         self.early += [record.time for record in present if record.time > record.arrival]
@@ -142,17 +142,17 @@ class Model:
         return now >= (day + 1) * DAY + self.margin + MINUTE
 
     def _state(self, day, now):
-        floor, first = self.floors[self.origin], day * DAY - self.margin
+        complete_from, first = self.complete_from[self.origin], day * DAY - self.margin
         if not self._is_over(day, now):
             # The nodes' clock may be ahead of the worker's.
-            return "doubtful" if day * DAY > now and first < floor > now + self.margin else "open"
-        if first < floor:
+            return "doubtful" if day * DAY > now and first < complete_from > now + self.margin else "open"
+        if first < complete_from:
             return "final"
         if day in self.closed:
             return "closed"
         # A view stores only roughly which days have records of a clock that was ahead.
         is_between = self.early and min(self.early) < first + DAY + 2 * self.margin and first <= max(self.early)
-        return "doubtful" if is_between and floor > -FOREVER else "open"
+        return "doubtful" if is_between and complete_from > -FOREVER else "open"
 
     def _covers(self, erasure, place):
         (since, until), (key, day) = erasure.times, place
@@ -216,7 +216,7 @@ class Life:
             try:
                 rows = {name: self.site.run(name, self.factor, restarts=name != "steady") for name in names}
                 for name in names:
-                    self.models[name].check(rows[name], self.past, self.site.floor(), self.now, self.factor)
+                    self.models[name].check(rows[name], self.past, self.site.complete_from(), self.now, self.factor)
                 assert rows["steady"] == rows["restarted"], "a restart has changed a row"
             except AssertionError as error:
                 story = "\n".join(map(str, self.story))
@@ -306,7 +306,7 @@ class Life:
 
     def afresh(self):
         for model in self.models.values():
-            model.note_floor(self.past.origin, self.site.floor())
+            model.on_loss(self.past.origin, self.site.complete_from())
         self.past.emptied += self.past.kept
         self.past.kept = []
         self.site.afresh()
